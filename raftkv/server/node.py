@@ -239,7 +239,9 @@ class ServerNode:
         limit_s = self.settings.timeout
         if limit_s:
             for client in self.clients:
-                if now - client.seat.last_interaction > limit_s and not (client.blocked or client.only_listens):
+                if client.expects:
+                    client.seat.last_interaction = now  # its time begins with the answer
+                elif now - client.seat.last_interaction > limit_s:
                     self.metrics.idle_clients_closed += 1
                     client.close()
 

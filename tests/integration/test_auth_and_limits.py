@@ -298,6 +298,24 @@ class TestLimits:
             finally:
                 assert admin.do("CONFIG", "SET", "timeout", 0) == OK
 
+    def test_who_waits_for_the_node_is_not_idle(self, guarded, port):
+        with _login(port) as held, _login(port) as subscriber, _login(port) as monitor, _login(port) as idle:
+            subscriber.do("HELLO", 3)
+            subscriber.do("SUBSCRIBE", "news")
+            assert monitor.do("MONITOR") == OK
+            assert idle.do("CLIENT", "PAUSE", 60_000, "WRITE") == OK
+            held.send(resp("SET", "k", 1))
+            try:
+                assert idle.do("CONFIG", "SET", "timeout", 1) == OK
+                assert idle.is_closed()
+            finally:
+                with _login(port) as admin:
+                    assert admin.do("CLIENT", "UNPAUSE") == OK
+                    assert admin.do("CONFIG", "SET", "timeout", 0) == OK
+            assert held.read() == OK
+            assert held.do("PUBLISH", "news", "x") == ("integer", 1)
+            assert b"flags=O" in held.do("CLIENT", "LIST")[1]
+
 
 def _clients(port: int) -> bytes:
     with _login(port) as wire:

@@ -82,6 +82,8 @@ class Client:
     """(bytes in the query buffer, bytes in the output buffer)."""
     push: Callable[[bytes], None] = lambda _: None
     """Send a message of a channel. A client that leaves too many unread is disconnected."""
+    is_owed: Callable[[], bool] = lambda: False
+    """Whether it has asked something that is not answered yet."""
     seat: Seat = field(default_factory=Seat)
     """How many commands it has sent, and when; and what reading its socket needs."""
     name: str = ""
@@ -132,6 +134,11 @@ class Client:
     def only_listens(self) -> bool:
         """In RESP2 messages cannot be told from replies: a client with subscriptions may ask for little else."""
         return self.proto == 2 and self.subscriptions is not None and any(self.subscriptions)
+
+    @property
+    def expects(self) -> bool:
+        """It is the node's turn to speak: the client's silence is no idleness."""
+        return self.is_owed() or self.monitors or any(self.subscriptions or ())
 
     def introduced_as(self, known: Client) -> None:
         """Take over what ``known`` has said of itself."""

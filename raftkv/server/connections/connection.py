@@ -88,6 +88,7 @@ class Connection(Turns):
             write=self.write,
             push=self.push,
             buffers=self._buffers,
+            is_owed=self.is_owed,
             authenticated=not node.settings.requirepass,
         )
         self.client.seat.last_interaction = now

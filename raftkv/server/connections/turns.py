@@ -161,6 +161,10 @@ class Turns(Outlet):
         """The client has closed its half, and gets what is still to be answered."""
         return self._ended
 
+    def is_owed(self) -> bool:
+        """Whether the client has asked something that is not answered yet."""
+        return bool(self._blocked or self._tickets or self._backlog or self.client.seat.under_way)
+
     def pause(self) -> None:
         """Nothing else runs until :meth:`resume`."""
         self._blocked = True
