@@ -95,6 +95,8 @@ class Blocking:
     """
     resolve: Callable[[Context, Argv], Argv] | None = None
     """What the command means as of now, if its words mean something else later (``$`` of XREAD)."""
+    in_vain: Callable[[Argv, Any], CommandError | None] | None = None
+    """From the command and what one of its keys holds now (None: nothing) to why it waits no more, if that is so."""
 
 
 @dataclass(frozen=True, slots=True)

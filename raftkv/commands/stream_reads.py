@@ -1,6 +1,6 @@
 """XREAD and XREADGROUP: what is new in several streams, for one reader or shared out among the consumers of a group.
 
-Neither waits yet: with BLOCK they answer at once, as Redis does inside MULTI.
+With BLOCK the machine lets them wait (:mod:`raftkv.machine.waiting`); the functions here answer at once.
 
 Semantics and texts are those of Redis 7.0: https://redis.io/docs/latest/commands/xreadgroup/
 """
@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final
 
 from raftkv.commands.args import parse_int, syntax_error
-from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.registry import Argv, Blocking, Context, command
 from raftkv.commands.stream_args import group_at, parse_id
 from raftkv.commands.streams import shown_entries
 from raftkv.errors import CommandError
@@ -44,13 +44,14 @@ class _Options:
     keys: list[bytes] = field(default_factory=list)
     ids: list[bytes] = field(default_factory=list)
     count: int | None = None
+    block_ms: int | None = None
     group: bytes | None = None
     consumer: bytes = b""
     acknowledged: bool = False
     """NOACK."""
 
 
-def parse_block(raw: bytes) -> int:
+def _parse_block(raw: bytes) -> int:
     """For how many milliseconds BLOCK waits; 0: as long as it takes. Raises CommandError."""
     millis = parse_int(raw, "timeout is not an integer or out of range")
     if millis < 0:
@@ -71,7 +72,7 @@ def _parse(argv: Argv, *, grouped: bool) -> _Options:
             found.keys, found.ids = words[: len(words) // 2], words[len(words) // 2 :]
             break
         if word == b"BLOCK" and at < last:
-            parse_block(argv[at + 1])
+            found.block_ms = _parse_block(argv[at + 1])
         elif word == b"COUNT" and at < last:
             found.count = max(parse_int(argv[at + 1]), 0) or None
         elif (word == b"GROUP" and at + 1 < last) or word == b"NOACK":
@@ -93,12 +94,49 @@ def _parse(argv: Argv, *, grouped: bool) -> _Options:
     return found
 
 
+# ------------------------------------------------------------------ waiting
+def _alone(argv: Argv, key: bytes) -> Argv:
+    keys = stream_keys(argv)
+    return [*argv[: -2 * len(keys)], key, argv[keys.index(key) - len(keys)]]
+
+
+def _from_now(ctx: Context, argv: Argv) -> Argv:
+    """``$`` is the last id of the moment in which the client asks."""
+    keys, resolved = stream_keys(argv), list(argv)
+    for at, key in enumerate(keys, -len(keys)):
+        if argv[at] == b"$":
+            value = ctx.db.get(key)
+            resolved[at] = id_text(value.last_id if isinstance(value, Stream) else ID_MIN)
+    return resolved
+
+
+def _group_is_gone(argv: Argv, value: object) -> CommandError | None:
+    if not isinstance(value, Stream):
+        return CommandError("the stream key no longer exists", code="UNBLOCKED")
+    if _parse(argv, grouped=True).group not in value.groups:
+        return CommandError("the consumer group this client was blocked on no longer exists", code="NOGROUP")
+    return None
+
+
+def _nothing_back(_argv: Argv, _reply: Reply) -> list[Argv]:
+    """Entries stay in their stream; what a consumer has not got is pending for it, and can be claimed."""
+    return []
+
+
+def _waiting(*, grouped: bool) -> Blocking:
+    return Blocking(
+        lambda argv: _parse(argv, grouped=grouped).block_ms, "stream", stream_keys, _alone, _nothing_back,
+        resolve=None if grouped else _from_now, in_vain=_group_is_gone if grouped else None,
+    )  # fmt: skip
+
+
 # ------------------------------------------------------------------ for one reader
 @command(
     "XREAD", arity=-4, flags="readonly blocking movablekeys", group="stream", since="5.0.0", key_finder=stream_keys,
     syntax="[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]",
     complexity="O(log N + M) for each stream, for M of N entries",
-    summary="Entries of several streams that come after the ids given; $ is the last one there is. BLOCK does not wait yet.",
+    summary="Entries of several streams that come after the ids given; $ is the last one there is. BLOCK waits for one.",
+    blocking=_waiting(grouped=False),
 )  # fmt: skip
 def xread(ctx: Context, argv: Argv) -> Reply:
     options = _parse(argv, grouped=False)
@@ -125,7 +163,7 @@ def xread(ctx: Context, argv: Argv) -> Reply:
     syntax="GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]",
     complexity="O(log N + M) for each stream, for M of N entries",
     summary="Entries that no consumer of the group was given yet (>), or those after an id that are pending for this one. "
-    "BLOCK does not wait yet.",
+    "BLOCK waits for a new one.", blocking=_waiting(grouped=True),
 )  # fmt: skip
 def xreadgroup(ctx: Context, argv: Argv) -> Reply:
     options = _parse(argv, grouped=True)

@@ -136,6 +136,8 @@ class StateMachine:
         answers = self._answers_all or bool(self._prepared)
         gate = None if self.refusal is None and self.runner.events is None else self.runner
         context = Context(self.keyspace, 0, index, None, gate, entry[1], self.publish)
+        if self.runner.serve is not None:
+            self.runner.serve(context)  # whose key has expired
         results: list[GroupResult] = []
         for ordinal, group in enumerate(groups(memoryview(entry))):
             if group.kind != PLAIN or group.run is not None or (known is None and answers):

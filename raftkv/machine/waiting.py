@@ -147,6 +147,8 @@ class Waiting:
         self._queues: dict[tuple[int, bytes], OrderedDict[tuple[int, int], Wait]] = {}
         self._ready: dict[tuple[int, bytes], None] = {}
         """Keys that have something for their queues, in the order in which they got it."""
+        self._needed: set[tuple[int, bytes]] = set()
+        """Queues that may hold somebody whom the end of the key concerns; the others need no look then."""
         self._timed: dict[tuple[int, int], Wait] = {}
         """Those that wait until a moment, by ``since``."""
         self._deadlines: list[tuple[int, tuple[int, int]]] = []
@@ -286,14 +288,18 @@ class Waiting:
                 queue = self._queues.get((number, key))
                 while queue and self._try(context, key, next(iter(queue.values()))):
                     pass
-                if queue and context.db.get(key) is not None:  # but not of the first one's kind, or nothing new to it
+                # Nothing of the first one's kind, or nothing new to it; or a key that some cannot do without is gone.
+                if queue and (context.db.get(key) is not None or (number, key) in self._needed):
                     for wait in list(queue.values()):
                         self._try(context, key, wait)
         context.db_index = before
 
     def _try(self, context: Context, key: bytes, wait: Wait) -> bool:
-        value, blocking = context.db.get(key), lookup(wait.argv).blocking
-        if value is None or blocking is None or type_name(value) != blocking.kind:
+        value, blocking = context.db.get(key), _blocking(wait.argv)
+        if blocking.in_vain is not None and (error := blocking.in_vain(wait.argv, value)) is not None:
+            self._answer(wait, error)
+            return True
+        if value is None or type_name(value) != blocking.kind:
             return False
         argv = blocking.alone(wait.argv, key)
         (reply,) = self._runner.run_together(context, (argv,))
@@ -361,6 +367,8 @@ class Waiting:
                 queue = self._queues[wait.database, key] = OrderedDict()
                 self._await(wait.database, key)
             queue[wait.since] = wait
+            if _blocking(wait.argv).in_vain is not None:
+                self._needed.add((wait.database, key))
         if wait.deadline_ms:
             self._timed[wait.since] = wait
             heapq.heappush(self._deadlines, (wait.deadline_ms, wait.since))
@@ -370,6 +378,7 @@ class Waiting:
             queue = self._queues.get((wait.database, key))
             if queue is not None and queue.pop(wait.since, None) is not None and not queue:
                 del self._queues[wait.database, key]
+                self._needed.discard((wait.database, key))
                 self._await_no_more(wait.database, key)
         if self._timed.pop(wait.since, None) is not None and len(self._deadlines) > 2 * len(self._timed) + HEAP_SLACK:
             self._deadlines = [(one.deadline_ms, since) for since, one in self._timed.items()]
@@ -394,10 +403,11 @@ class Waiting:
     def _changed(self, number: int, key: bytes) -> None:
         place = (number, key)
         value = self._keyspace.databases[number].raw(key)
-        if value is None or place in self._ready:
+        if place in self._ready or (value is None and place not in self._needed):
             return
-        kind = type_name(value)
-        if any(_blocking(one.argv).kind == kind for one in self._queues[place].values()):
+        kind = None if value is None else type_name(value)
+        ways = (_blocking(one.argv) for one in self._queues[place].values())
+        if any(one.kind == kind or one.in_vain is not None for one in ways):
             self._ready[place] = None
 
     # ------------------------------------------------------------ snapshots

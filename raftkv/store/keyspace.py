@@ -354,7 +354,7 @@ class Database:
         if self.watched is not None:
             for key in list(self.keys()):
                 self.watched(key)
-        for key, tell in list((self.awaited or {}).items()):
+        for key, tell in sorted((self.awaited or {}).items()):  # a snapshot does not keep the order of this dict
             tell(key)
 
     def clear(self) -> None:

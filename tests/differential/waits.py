@@ -76,22 +76,35 @@ WRITES = (
 )  # fmt: skip
 LOOKS = ("LRANGE a 0 -1", "LRANGE b 0 -1", "ZRANGE x 0 -1 WITHSCORES", "LLEN c", "TYPE {any}")
 
+STREAM_WAITS = (
+    "XREAD BLOCK 0 STREAMS {stream} $", "XREAD COUNT 1 BLOCK 0 STREAMS s t $ $", "XREAD BLOCK 0 STREAMS t s 1-2 1-3",
+    "XREADGROUP GROUP {group} {n} BLOCK 0 STREAMS {stream} >", "XREADGROUP GROUP {group} {n} COUNT 1 BLOCK 0 STREAMS s t > >",
+    "XREADGROUP GROUP {group} {n} BLOCK 0 NOACK STREAMS {stream} >", "XREADGROUP GROUP {group} {n} BLOCK 0 STREAMS {stream} 0",
+)  # fmt: skip
+STREAM_WRITES = (
+    *4 * ("XADD {stream} 1-* f {n}", "XGROUP CREATE {stream} {group} $ MKSTREAM"), "XGROUP DESTROY {stream} {group}",
+    "DEL {stream}", "DEL {stream}", "SET t text", "XACK {stream} {group} 1-0 1-1",
+)  # fmt: skip
+STREAM_LOOKS = ("XPENDING {stream} {group}", "XRANGE {stream} - +")
+PLAYS = ((WAITS, WRITES, LOOKS), (STREAM_WAITS, STREAM_WRITES, STREAM_LOOKS))
+
 
 def _filled(template: str, rng: Random) -> list[bytes]:
     pools = {"{list}": LISTS, "{zset}": ZSETS, "{any}": ANY, "{n}": (b"1", b"2", b"3", b"4")}
+    pools |= {"{stream}": (b"s", b"t"), "{group}": (b"g", b"g", b"h")}
     return [rng.choice(pools[word]) if word in pools else word.encode() for word in template.split()]
 
 
-def _commands(rng: Random) -> list[list[bytes]]:
+def _commands(rng: Random, waits, writes, looks) -> list[list[bytes]]:
     die = rng.random()
     if die < 0.4:
-        return [_filled(rng.choice(WAITS), rng)]
+        return [_filled(rng.choice(waits), rng)]
     if die < 0.5:
         return [[b"CLIENT", b"UNBLOCK", b"%d" % rng.randrange(CLIENTS), rng.choice((b"TIMEOUT", b"ERROR"))]]
     if die < 0.65:
-        inner = [_filled(rng.choice((*WRITES, *WRITES, *WAITS)), rng) for _ in range(rng.randint(1, 5))]
+        inner = [_filled(rng.choice((*writes, *writes, *waits)), rng) for _ in range(rng.randint(1, 5))]
         return [[b"MULTI"], *inner, [b"EXEC"]]
-    return [_filled(rng.choice(LOOKS if die < 0.7 else WRITES), rng)]
+    return [_filled(rng.choice(looks if die < 0.7 else writes), rng)]
 
 
 def compare(port: int, ours: Side, seed: int, proto: int) -> None:
@@ -103,8 +116,8 @@ def compare(port: int, ours: Side, seed: int, proto: int) -> None:
         for _ in range(STEPS):
             free = [one for one in range(CLIENTS) if one not in waiting]
             client = rng.choice(free)
-            commands = _commands(rng)
-            if len(free) == 1 and commands[0][0].startswith(b"B"):
+            commands = _commands(rng, *PLAYS[seed % len(PLAYS)])
+            if len(free) == 1 and commands[0][0].startswith((b"B", b"XREAD")):
                 commands = [[b"RPUSH", b"a", b"1"]]
             expected = redis.step(client, commands)
             found = ours.step(client, commands, expected.keys())

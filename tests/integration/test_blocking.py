@@ -157,6 +157,13 @@ def test_a_transaction_waits_for_nothing(shared_cluster: Cluster) -> None:
         assert wire.do("EXEC") == ("array", [NIL_ARRAY, ("integer", 1), found])
 
 
+def test_a_session_may_ask_for_a_command_without_its_words(shared_cluster: Cluster) -> None:
+    with Wire(shared_cluster.ports[0]) as wire:
+        session = wire.do("RAFT.SESSION", "OPEN")[1]
+        for name in ("BLMPOP", "BZMPOP", "BLPOP", "XREADGROUP"):
+            assert "wrong number of arguments" in str(wire.do("RAFT.SESSION", "RUN", session, 1, 0, name))
+
+
 def test_a_thousand_waiting_clients_cost_no_entry(shared_cluster: Cluster) -> None:
     clients = [Wire(shared_cluster.ports[number % 3]) for number in range(THOUSAND)]
     with Wire(shared_cluster.ports[0]) as wire:

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
-from raftkv.commands.registry import TABLE, Argv, Blocking, Context
 from raftkv.errors import InvariantError
 from raftkv.machine import waiting
 from raftkv.machine.batch import OPEN, PLAIN, TXN, WAITING, Group, Run, encode_group, header
 from raftkv.machine.events import Events
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
-from raftkv.protocol.replies import Reply
 
 
 def words(text: str) -> list[bytes]:
@@ -215,31 +211,45 @@ def test_what_would_stop_every_replica_is_refused_before(words: list[bytes]) -> 
         StateMachine.examine(Group(WAITING, 0, bool(words), encode_commands([words] if words else [])))
 
 
-def test_readers_take_nothing_and_wait_for_what_comes_after_they_asked(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def read(context: Context, argv: Argv) -> Reply:
-        """``READ key count 0``: the elements behind the first ``count``; ``$`` stands for all that are there."""
-        return list(context.db.get(argv[1]) or ())[int(argv[2]) :] or None
-
-    def resolve(context: Context, argv: Argv) -> Argv:
-        length = b"%d" % len(context.db.get(argv[1]) or ())
-        return [length if word == b"$" else word for word in argv]
-
-    blocking = Blocking(lambda _: 0, "list", lambda argv: argv[1:2], lambda argv, _: argv, lambda *_: [], resolve)
-    reader = replace(TABLE[b"BLPOP"], name="READ", function=read, arity=4, keys=(1, 1, 1), blocking=blocking)
-    monkeypatch.setitem(TABLE, b"READ", reader)
-    stage.do("RPUSH q a")
-    stage.ask(1, "READ q $ 0")
-    stage.ask(2, "READ q 2 0")
-    stage.ask(3, "READ q 0 0")
-    assert stage.take() == {3: [b"a"]}
-    stage.do("RPUSH q b")
-    assert stage.take() == {1: [b"b"]}
-    stage.do("RPUSH q c")
-    assert stage.take() == {2: [b"c"]}
+def test_readers_take_nothing_and_wait_for_what_comes_after_they_asked(stage: Stage) -> None:
+    stage.do("XADD s 1-0 f a")
+    stage.ask(1, "XREAD BLOCK 0 STREAMS s $")
+    stage.ask(2, "XREAD BLOCK 0 STREAMS t s $ 2")
+    stage.ask(3, "XREAD BLOCK 0 STREAMS s 0")
+    for client, entry_id, write in ((3, b"1-0", "XLEN s"), (1, b"2-0", "XADD s 2 f b"), (2, b"3-0", "XADD s 3 f c")):
+        stage.do(write)
+        assert entry_id in stage.got[client]
+        assert stage.take().keys() == {client}
     stage.order(waiting.leaving(b"n1/a", 2, 0))
-    assert stage.do("LRANGE q 0 -1") == [[b"a", b"b", b"c"]]
+    assert stage.do("XLEN s") == [3]
+
+
+def test_what_a_consumer_has_not_got_stays_pending(stage: Stage) -> None:
+    stage.do("XGROUP CREATE s g $ MKSTREAM")
+    stage.ask(1, "XREADGROUP GROUP g ada BLOCK 0 STREAMS s >")
+    stage.do("XADD s 1 f a")
+    stage.order(waiting.leaving(b"n1/a", 1, 0))
+    assert stage.do("XPENDING s g")[0][:2] == [1, b"1-0"]
+
+
+def test_a_consumer_is_told_by_the_entry_at_which_its_stream_expires(stage: Stage) -> None:
+    stage.do("XGROUP CREATE s g $ MKSTREAM; PEXPIRE s 10")
+    stage.ask(1, "XREADGROUP GROUP g ada BLOCK 0 STREAMS s >")
+    stage.now_ms += 10
+    stage.order()
+    assert stage.got == {1: b"-UNBLOCKED the stream key no longer exists\r\n"}
+
+
+def test_a_replica_from_a_snapshot_serves_keys_in_the_same_order(stage: Stage) -> None:
+    stage.do("RPUSH a 1; RPUSH b 2; SWAPDB 0 1")
+    stage.ask(1, "BLPOP b 0")
+    stage.ask(2, "BLPOP a b 0")
+    stage.order(waiting.leaving(b"n1/a", 1, 0))
+    other = Stage()
+    other.machine.load(stage.machine.dump())
+    for one in (stage, other):
+        one.do("SWAPDB 0 1")
+    assert stage.take() == other.take() != {}
 
 
 def test_nobody_is_served_within_a_transaction_whatever_a_node_tells_of():

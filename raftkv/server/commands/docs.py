@@ -49,6 +49,9 @@ wherever it is connected, and a new leader changes nothing. What a client has no
 ended, goes back. What it has got is its own, as in Redis: let `BLMOVE` keep a copy of work that must not be lost with a
 worker. One case is left: a node that gives an element in the moment in which it is cut off, and ends before it is heard
 again, may have given one that another client gets, too.
+
+`XREAD` and `XREADGROUP` with `BLOCK` wait in the same way, and so each costs an entry of the log. What a consumer has
+not got stays pending for it, as in Redis: it reads its history after a lost connection, or another one claims it.
 """
 
 

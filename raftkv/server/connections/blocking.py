@@ -17,6 +17,7 @@ def patience_ms(command: Command, argv: Argv) -> int | None:
     if command.blocking is None:
         return None
     try:
+        command.check_arity(argv)
         return command.blocking.timeout_ms(argv)
     except CommandError:
         return None
