@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from raftkv.client.base import Batch, ClientOptions, make_policy, result_of, single
+from raftkv.client.changes import AsyncChanges
 from raftkv.client.commands import T
 from raftkv.client.errors import ConnectionLostError, WatchError
 from raftkv.client.policy import Effect, Exchange, Kind, Options, Outcome, Policy, Request
@@ -96,6 +97,15 @@ class AsyncRaftKV(AsyncCommands[T]):
                 yield key
             if cursor == 0:
                 return
+
+    def changes(
+        self, *keys: Word, prefix: Word | list[Word] | None = None, after: int | None = None
+    ) -> AsyncChanges[T]:
+        """Every change to these keys, once and in order, whichever nodes fail: from now on, or ``after`` an index.
+
+        ``async with client.changes(prefix="config:") as changes: async for change in changes: ...``
+        """
+        return AsyncChanges(self._policy, keys, prefix, after, decode=self._decode)
 
     async def token(self) -> int:
         """A token for :meth:`read_after`, of any client: it covers all that was acknowledged before."""

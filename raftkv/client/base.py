@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from random import SystemRandom
 from typing import Any, TypedDict
 
-from raftkv.client.kinds import kind_of
+from raftkv.client.kinds import kind_of, patience_s
 from raftkv.client.policy import Kind, Options, Policy, Request
 from raftkv.client.words import Shape, Word, shaped, to_words
 from raftkv.errors import RaftKVError
@@ -35,7 +35,7 @@ def make_policy(options: Options) -> Policy:
 def single(words: Sequence[Word]) -> Request:
     """The request for one command."""
     argv = to_words(words)
-    return Request([argv], kind_of(argv))
+    return Request([argv], kind_of(argv), patience_s=patience_s(argv))
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from raftkv.client.base import Batch, ClientOptions, make_policy, result_of, single
+from raftkv.client.changes import Changes
 from raftkv.client.commands import Commands, T
 from raftkv.client.errors import ConnectionLostError, WatchError
 from raftkv.client.policy import Effect, Exchange, Kind, Options, Outcome, Policy, Request
@@ -90,6 +91,13 @@ class RaftKV(Commands[T]):
             yield from keys
             if cursor == 0:
                 return
+
+    def changes(self, *keys: Word, prefix: Word | list[Word] | None = None, after: int | None = None) -> Changes[T]:
+        """Every change to these keys, once and in order, whichever nodes fail: from now on, or ``after`` an index.
+
+        ``with client.changes(prefix="config:") as changes: for change in changes: ...``
+        """
+        return Changes(self._policy, keys, prefix, after, decode=self._decode)
 
     def token(self) -> int:
         """A token for :meth:`read_after`, of any client: it covers all that was acknowledged before."""

@@ -6,7 +6,9 @@ set is sent at most once.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from raftkv.client.policy import Kind
@@ -39,9 +41,14 @@ READS: Final = _names("""
 """)
 BOUND_TO_CONNECTION: Final = _names("""
     ASKING AUTH DISCARD EXEC HELLO MONITOR MULTI PSUBSCRIBE QUIT RAFT.SESSION READ READONLY READWRITE RESET SELECT SUBSCRIBE
-    UNSUBSCRIBE UNWATCH WATCH
+    RAFT.UNWATCH RAFT.WATCH SSUBSCRIBE UNSUBSCRIBE UNWATCH WATCH
 """)
 """They change the connection, which another caller gets next."""
+_TIMEOUT_AT: Final = dict.fromkeys(_names("BLMOVE BLPOP BRPOP BRPOPLPUSH BZPOPMAX BZPOPMIN"), -1) | {
+    b"BLMPOP": 1,
+    b"BZMPOP": 1,
+}
+_STREAM_OPTIONS: Final = {b"COUNT": 2, b"GROUP": 3, b"NOACK": 1}
 
 
 def kind_of(argv: Sequence[bytes]) -> Kind:
@@ -57,6 +64,23 @@ def kind_of(argv: Sequence[bytes]) -> Kind:
     if name in BOUND_TO_CONNECTION or (name == b"CLIENT" and argv[1:2] and argv[1].upper() in {b"REPLY", b"SETNAME"}):
         raise CommandError(
             f"{name.decode('ascii', 'replace')} belongs to one connection, and this client has a pool of them; use the "
-            "client's arguments (username, password, db, client_name), pipeline(transaction=True) or transaction()"
+            "client's arguments (username, password, db, client_name), pipeline(transaction=True), transaction() or changes()"
         )
     return Kind.OTHER
+
+
+def patience_s(argv: Sequence[bytes]) -> float:
+    """For how long the server may keep ``argv`` waiting, at its own wish."""
+    name, seconds = argv[0].upper(), -1.0
+    if name not in _TIMEOUT_AT and not name.startswith(b"XREAD"):
+        return 0.0
+    with suppress(IndexError, ValueError):  # the server says what is wrong
+        if name in _TIMEOUT_AT:
+            seconds = float(argv[_TIMEOUT_AT[name]])
+        else:
+            at = 1
+            while argv[at].upper() in _STREAM_OPTIONS:
+                at += _STREAM_OPTIONS[argv[at].upper()]
+            if argv[at].upper() == b"BLOCK":
+                seconds = int(argv[at + 1]) / 1000
+    return (seconds or math.inf) if seconds >= 0 else 0.0

@@ -43,6 +43,8 @@ BACKOFF_S_MIN: Final = 0.01
 BACKOFF_S_MAX: Final = 0.5
 OPENING_POLL_S: Final = 0.005
 """While one operation opens the session, the others that need it look again at this interval."""
+PATIENCE_S_MAX: Final = 86_400.0
+"""Who wants to wait longer for an element asks again then."""
 
 _REFUSED: Final = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MASTERDOWN", "READONLY"})
 """The command certainly did not happen, and may later or elsewhere."""
@@ -78,6 +80,8 @@ class Exchange:
     """Use this held connection instead of one of the pool."""
     hold: bool = False
     """If all goes well, do not give the connection back to the pool; it comes with the outcome."""
+    patience_s: float = 0.0
+    """So much longer than both times the replies may take."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +154,8 @@ class Request:
     """It was sent at least once without an answer."""
     session: Session | None = None
     sequence: int = 0
+    patience_s: float = 0.0
+    """For how long it asks the server to wait for an element: that time is no failure, and counts for no deadline."""
 
     @property
     def replies(self) -> int:
@@ -211,7 +217,7 @@ class Options:
             raise ValueError(f"reads: {self.reads!r} is none of linearizable, bounded <milliseconds>, token, local")
 
 
-class _Budget:
+class Budget:
     """The time that is left for one operation, and how often it failed."""
 
     def __init__(self, policy: Policy) -> None:
@@ -304,7 +310,7 @@ class Policy:
     # ---------------------------------------------------------------- operations
     def run(self, requests: Sequence[Request]) -> Flow:
         """Carry out ``requests`` in order; afterwards each is ``done``. Raises nothing: replies hold the errors."""
-        budget = _Budget(self)
+        budget = Budget(self)
         waiting = list(requests)
         try:
             while waiting:
@@ -332,7 +338,7 @@ class Policy:
             chunk.append(request)
         return chunk
 
-    def _attempt(self, chunk: Sequence[Request], budget: _Budget) -> Flow:
+    def _attempt(self, chunk: Sequence[Request], budget: Budget) -> Flow:
         """Send ``chunk`` once, settle what was answered, and wait before the rest may be sent again."""
         if not chunk:
             return
@@ -346,7 +352,12 @@ class Policy:
         argvs = [argv for request in chunk for argv in request.argvs()] + [STATUS] * check
         first = [[b"READ", b"AT", b"LEAST", b"%d" % self._token]] if spread and self.options.reads == "token" else []
         argvs = [*first, *argvs]
-        outcome = yield Exchange(address, encode_commands(argvs), len(argvs), self.options.attempt_timeout_s, left_s)
+        patience_s, began = min(PATIENCE_S_MAX, sum(one.patience_s for one in chunk)), self.monotonic()
+        outcome = yield Exchange(
+            address, encode_commands(argvs), len(argvs), self.options.attempt_timeout_s, left_s, patience_s=patience_s
+        )
+        if patience_s and outcome.sent and not any(isinstance(one, ResponseError) for one in outcome.replies):
+            budget.until += min(patience_s, self.monotonic() - began)
         outcome = replace(outcome, replies=outcome.replies[len(first) :])
         self._settle(chunk, outcome, address, budget)
         if check and len(first) + len(outcome.replies) == len(argvs):
@@ -358,7 +369,7 @@ class Policy:
         if not (elsewhere and budget.hop()):
             yield Wait(budget.backoff_s())
 
-    def _settle(self, chunk: Sequence[Request], outcome: Outcome, address: str, budget: _Budget) -> None:
+    def _settle(self, chunk: Sequence[Request], outcome: Outcome, address: str, budget: Budget) -> None:
         at = 0
         for request in chunk:
             replies = outcome.replies[at : at + request.replies]
@@ -377,7 +388,7 @@ class Policy:
         else:
             self._blame(address, outcome)
 
-    def _judge(self, request: Request, reply: Any, address: str, budget: _Budget) -> None:
+    def _judge(self, request: Request, reply: Any, address: str, budget: Budget) -> None:
         """Finish ``request`` with ``reply``, or leave it to be sent again."""
         code = reply.code if isinstance(reply, ResponseError) else ""
         if code in _REFUSED:
@@ -412,7 +423,7 @@ class Policy:
         if request.kind is Kind.OTHER or (request.kind is Kind.WRITE and request.session is None):
             request.finish(UnknownOutcomeError(f"the command may have taken effect: {error}"))
 
-    def _give_up(self, chunk: Sequence[Request], budget: _Budget) -> None:
+    def _give_up(self, chunk: Sequence[Request], budget: Budget) -> None:
         deadline_s, last = self.options.deadline_s, budget.last_error
         for request in chunk:
             if request.in_doubt:
@@ -423,7 +434,7 @@ class Policy:
                 request.finish(NoLeaderError(f"not done within {deadline_s:g} s: {last}"))
 
     # ---------------------------------------------------------------- the session
-    def _number(self, chunk: Sequence[Request], budget: _Budget) -> Flow:
+    def _number(self, chunk: Sequence[Request], budget: Budget) -> Flow:
         """Give each write of ``chunk`` its sequence, opening a session where needed."""
         for request in chunk:
             if request.kind is not Kind.WRITE or request.session is not None or request.done:
@@ -447,7 +458,7 @@ class Policy:
             self._opening = True
             return True
 
-    def _open(self, chunk: Sequence[Request], budget: _Budget) -> Generator[Effect, Outcome, bool]:
+    def _open(self, chunk: Sequence[Request], budget: Budget) -> Generator[Effect, Outcome, bool]:
         """Open a session; or finish all of ``chunk`` with the reason why there is none, and return False."""
         opening = Request([[b"RAFT.SESSION", b"OPEN"]], Kind.READ)  # may be repeated: one too many expires unused
         while not opening.done:
@@ -489,7 +500,7 @@ class Policy:
 
         Raises what made it impossible.
         """
-        budget = _Budget(self)
+        budget = Budget(self)
         while True:
             left_s = budget.left_s()
             if left_s <= 0:

@@ -33,6 +33,20 @@ def excused(outcome: Outcome, given_s: float, timeout_s: float) -> Outcome:
     return outcome
 
 
+def lost(address: str, error: Exception) -> ConnectionLostError:
+    """What went wrong with a connection, in our terms."""
+    if isinstance(error, TimeoutError):
+        return NoAnswerError(f"{address}: no answer in time")
+    return ConnectionLostError(f"{address}: {error}")
+
+
+def counted(replies: list[Any], count: int, address: str) -> Outcome:
+    """Of an exchange that has got ``count`` replies, or more."""
+    if len(replies) > count:
+        return Outcome(replies[:count], lost(address, ProtocolError("more replies than requests")))
+    return Outcome(replies)
+
+
 class Connection:
     """One socket to one node. Any failure leaves it useless: a late reply would answer the wrong question."""
 
@@ -49,21 +63,26 @@ class Connection:
         """Send ``payload``, read ``count`` replies before ``until`` (monotonic seconds)."""
         replies: list[Any] = []
         try:
-            self._socket.settimeout(max(0.001, until - time.monotonic()))
-            self._socket.sendall(payload)
             while len(replies) < count:
+                replies += [reply for reply in self.listen(payload, until) if not isinstance(reply, Push)]
+                payload = b""
+        except ConnectionLostError as error:
+            return Outcome(replies, error)
+        return counted(replies, count, self._address)
+
+    def listen(self, payload: bytes, until: float) -> list[Any]:
+        """Send ``payload``, if any; the replies and messages that one read completes. Raises ConnectionLostError."""
+        try:
+            if payload:
                 self._socket.settimeout(max(0.001, until - time.monotonic()))
-                data = self._socket.recv(READ_BYTES)
-                if not data:
-                    raise ConnectionError("closed by the server")
-                replies += [reply for reply in self._parser.feed(data) if not isinstance(reply, Push)]
-            if len(replies) > count:
-                raise ProtocolError("more replies than requests")
-        except TimeoutError:
-            return Outcome(replies[:count], NoAnswerError(f"{self._address}: no answer in time"))
+                self._socket.sendall(payload)
+            self._socket.settimeout(max(0.001, until - time.monotonic()))
+            data = self._socket.recv(READ_BYTES)
+            if not data:
+                raise ConnectionError("closed by the server")
+            return self._parser.feed(data)
         except (OSError, ProtocolError) as error:
-            return Outcome(replies[:count], ConnectionLostError(f"{self._address}: {error}"))
-        return Outcome(replies)
+            raise lost(self._address, error) from error
 
     def stale(self) -> bool:
         """Whether an idle connection has something to read: an end of file, or a reply that nobody asked for."""
@@ -103,7 +122,7 @@ class Pool:
             return Outcome((), error, sent=False)
         reusable = hold = False
         try:
-            outcome = connection.exchange(effect.payload, effect.replies, until)
+            outcome = connection.exchange(effect.payload, effect.replies, until + effect.patience_s)
             outcome = excused(outcome, until - begun, effect.timeout_s)
             reusable = outcome.error is None
             hold = effect.hold and reusable and not any(isinstance(reply, RaftKVError) for reply in outcome.replies)

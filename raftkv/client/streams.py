@@ -7,10 +7,10 @@ import contextlib
 from dataclasses import replace
 from typing import Any
 
-from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError
+from raftkv.client.errors import ClosedError, ConnectionLostError
 from raftkv.client.policy import Exchange, Outcome, Policy
 from raftkv.client.pool import Slots, Turn
-from raftkv.client.sockets import READ_BYTES, excused, split_address
+from raftkv.client.sockets import READ_BYTES, counted, excused, lost, split_address
 from raftkv.errors import BusyError, NoLeaderError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.replies import Push
@@ -39,21 +39,26 @@ class Connection:
         """Send ``payload``, read ``count`` replies before ``until`` (loop time)."""
         replies: list[Any] = []
         try:
+            while len(replies) < count:
+                replies += [reply for reply in await self.listen(payload, until) if not isinstance(reply, Push)]
+                payload = b""
+        except ConnectionLostError as error:
+            return Outcome(replies, error)
+        return counted(replies, count, self._address)
+
+    async def listen(self, payload: bytes, until: float) -> list[Any]:
+        """Send ``payload``, if any; the replies and messages that one read completes. Raises ConnectionLostError."""
+        try:
             async with asyncio.timeout_at(until):
-                self._writer.write(payload)
-                await self._writer.drain()
-                while len(replies) < count:
-                    data = await self._reader.read(READ_BYTES)
-                    if not data:
-                        raise ConnectionError("closed by the server")
-                    replies += [reply for reply in self._parser.feed(data) if not isinstance(reply, Push)]
-            if len(replies) > count:
-                raise ProtocolError("more replies than requests")
-        except TimeoutError:
-            return Outcome(replies[:count], NoAnswerError(f"{self._address}: no answer in time"))
+                if payload:
+                    self._writer.write(payload)
+                    await self._writer.drain()
+                data = await self._reader.read(READ_BYTES)
+            if not data:
+                raise ConnectionError("closed by the server")
+            return self._parser.feed(data)
         except (OSError, ProtocolError) as error:
-            return Outcome(replies[:count], ConnectionLostError(f"{self._address}: {error}"))
-        return Outcome(replies)
+            raise lost(self._address, error) from error
 
     def stale(self) -> bool:
         """Whether the server has closed an idle connection."""
@@ -91,7 +96,7 @@ class Pool:
             return Outcome((), error, sent=False)
         reusable = hold = False
         try:
-            outcome = await connection.exchange(effect.payload, effect.replies, until)
+            outcome = await connection.exchange(effect.payload, effect.replies, until + effect.patience_s)
             outcome = excused(outcome, until - begun, effect.timeout_s)
             reusable = outcome.error is None
             hold = effect.hold and reusable and not any(isinstance(reply, RaftKVError) for reply in outcome.replies)

@@ -14,8 +14,6 @@ _BY_REASON: Final = {
     "a new node copies its cluster when it is added (RAFT.ADD); to copy a Redis, use raftkv import": "REPLICAOF SLAVEOF",
     _LEADER: "FAILOVER CLUSTER|FAILOVER",
     "end the process of the node with SIGTERM, and it hands leadership over first": "SHUTDOWN",
-    "read the key with DUMP, and write it with RESTORE at the other server; a Redis that is told REPLICAOF a node copies "
-    "everything": "MIGRATE",
     "RESTORE does it": "RESTORE-ASKING",
     _MEMBERS: "CLUSTER|MEET CLUSTER|FORGET CLUSTER|REPLICATE CLUSTER|RESET",
     _SLOTS: "CLUSTER|ADDSLOTS CLUSTER|ADDSLOTSRANGE CLUSTER|DELSLOTS CLUSTER|DELSLOTSRANGE CLUSTER|FLUSHSLOTS CLUSTER|SETSLOT",

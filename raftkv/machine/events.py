@@ -55,7 +55,7 @@ _ENDS: Final = {b"LEFT": b"l", b"RIGHT": b"r"}
 
 @dataclass
 class Events:
-    """Of one node. Hears of changes (:class:`raftkv.machine.watches.Listener`) and of the commands that made them."""
+    """Of one node. Implements :class:`raftkv.machine.runner.Observer`."""
 
     keyspace: Callable[[], Keyspace]
     tell: Tell
@@ -70,6 +70,9 @@ class Events:
 
     def replaced(self) -> None:
         """A snapshot says what there is, not what happened."""
+
+    def concerns(self, _raw: object) -> bool:
+        return True
 
     def begin(self) -> None:
         """A command runs next."""

@@ -38,7 +38,7 @@ from raftkv.machine.batch import (
 from raftkv.machine.image import VERSION, Staging, State, encode_state
 from raftkv.machine.modes import become_eventual
 from raftkv.machine.modes import check as modes_of
-from raftkv.machine.runner import Runner
+from raftkv.machine.runner import Observer, Runner
 from raftkv.machine.sessions import Session, Sessions
 from raftkv.machine.vocabulary import UNSEEN
 from raftkv.machine.waiting import Waiting
@@ -134,7 +134,7 @@ class StateMachine:
         known = prepared[1] if prepared is not None and prepared[0] is entry else None
         # Another copy of an entry that was prepared here may have to be answered, too.
         answers = self._answers_all or bool(self._prepared)
-        gate = None if self.refusal is None and self.runner.events is None else self.runner
+        gate = None if self.refusal is None and not self.runner.observers else self.runner
         context = Context(self.keyspace, 0, index, None, gate, entry[1], self.publish)
         if self.runner.serve is not None:
             self.runner.serve(context)  # whose key has expired
@@ -310,13 +310,20 @@ class StateMachine:
         """(digest of the whole state as hex, index of the entry it stands at). Costs what changed since the last."""
         return self._digest.full(), self.index
 
-    # ------------------------------------------------------------ copies in Redis' form
+    # ------------------------------------------------------------ who hears of changes
     def listen(self, listener: Listener, *, wanted: bool) -> None:
         """Tell of changes from now on, or no more. Writes take the longer way for as long as somebody listens."""
         others = [one for one in self.watches.listeners if one is not listener]
         self.watches.listeners = [*others, listener] if wanted else others
         self.watches.hook()
 
+    def observe(self, observer: Observer, *, wanted: bool) -> None:
+        """:meth:`listen`, with the commands that make the changes."""
+        self.listen(observer, wanted=wanted)
+        others = [one for one in self.runner.observers if one is not observer]
+        self.runner.observers = [*others, observer] if wanted else others
+
+    # ------------------------------------------------------------ copies in Redis' form
     def rdb(
         self, facts: dict[str, str], *, empty: bool = False, functions: bool = False,
         others: Mapping[int, Database] | None = None,

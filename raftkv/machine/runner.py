@@ -7,22 +7,38 @@ leaves to this module whatever is unusual.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from raftkv.commands.registry import TABLE, Argv, Context, lookup
 from raftkv.errors import CommandError, InvariantError
 from raftkv.fast import parse
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.answers import Answered, Apart, Asker, encoded
+from raftkv.machine.watches import Listener
 from raftkv.protocol.replies import Reply
 
 if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
-    from raftkv.machine.events import Events
 
 
 FEW: Final = 4
 """So many parsed commands gain nothing by going back to their bytes."""
+
+
+class Observer(Listener, Protocol):
+    """Hears of changes, and of the commands that make them. What changes between commands has expired."""
+
+    def concerns(self, raw: Buffer) -> bool:
+        """False: the usual ones among these commands, which change only keys that they name, may run unobserved."""
+        ...
+
+    def begin(self) -> None:
+        """A command runs next; those of a script do within it."""
+        ...
+
+    def end(self, context: Context, argv: Argv) -> None:
+        """It has run."""
+        ...
 
 
 class Runner:
@@ -32,8 +48,8 @@ class Runner:
         self.refusal: CommandError | None = None
         """The answer to commands that may take space, while an alarm stands against them."""
         self.refuse(None)
-        self.events: Events | None = None
-        """Told of each command and what it changed; None: nobody wants to know, and no command pays for it."""
+        self.observers: Sequence[Observer] = ()
+        """Without any, no command pays for there being such a thing."""
         self.serve: Callable[[Context], None] | None = None
         """Gives what a command has brought to clients that wait for it, before the next one runs; None: nobody waits."""
 
@@ -65,15 +81,16 @@ class Runner:
     def run_together(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         """The same of commands that nothing comes between, also where a script among them has others run."""
         serve, self.serve = self.serve, None
-        events = self.events
-        if events is None:
+        if not self.observers:
             replies = self._run(context, commands)
         else:
             replies = []
             for argv in commands:
-                events.begin()
+                for one in self.observers:
+                    one.begin()
                 replies += self._run(context, (argv,))
-                events.end(context, argv)
+                for one in self.observers:
+                    one.end(context, argv)
         self.serve = serve
         return replies
 
@@ -118,8 +135,9 @@ class Runner:
         together = 1
         parts: list[bytes] = []
         errors: list[tuple[Argv, Reply]] = []
+        quick = self.refusal is None and not (self.observers and writes and self._is_observed(raw))
         while count:
-            if self.refusal is None and not (writes and self.events):
+            if quick:
                 wanted = proto if size <= room else 0
                 at, done, missed, part = context.db.run(raw, at, count, wanted, writes=writes)
                 if done:
@@ -152,9 +170,12 @@ class Runner:
         self, context: Context, rows: list[bytes], proto: int, *, writes: bool = True
     ) -> tuple[list[bytes], int]:
         """The replies to senders of one command each, up to the first that needs :meth:`answer`; how many are nil."""
-        if self.refusal is not None or (writes and self.events):
+        if self.refusal is not None or (self.observers and writes and self._is_observed(b"".join(rows))):
             return [], 0
         return context.db.run_each(rows, proto, writes=writes)
+
+    def _is_observed(self, raw: Buffer) -> bool:
+        return any(one.concerns(raw) for one in self.observers)
 
     def answer_apart(self, context: Context, askers: Sequence[Asker], *, writes: bool = True) -> Apart:
         """Run what several senders sent for the same database, and keep their replies apart."""

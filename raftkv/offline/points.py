@@ -176,13 +176,13 @@ def of_backup(path: str, files: Files | None = None) -> Point:
             file.close()
 
 
-def _machine() -> StateMachine:
+def replaying_machine() -> StateMachine:
     """One that compares no digests, and whose replies nobody reads."""
     return StateMachine(digest_interval=0, answers_all=False)
 
 
 def _of_backup(backup: Backup, path: str) -> Point:
-    machine = _machine()
+    machine = replaying_machine()
     try:
         machine.load(backup)
     except InvariantError as error:
@@ -202,7 +202,7 @@ def of_archive(path: str, target: Target = NEWEST, files: Files | None = None) -
 
 def _start(base: BaseFile | None, cluster_id: str, path: str, files: Files) -> Point:
     if base is None:
-        return Point(path, cluster_id, 0, 0, _machine())
+        return Point(path, cluster_id, 0, 0, replaying_machine())
     try:
         found = of_backup(base.path, files)
     except RaftKVError as error:
@@ -301,7 +301,7 @@ def _of_node(path: str, files: Files) -> Point:
             newest = (store := SnapshotStore(directory.snapshot_path, layer)).newest()
             with Log.open(directory.log_path, files=layer) as log:
                 holding = examine(log, newest.meta if newest else None)
-                machine = _machine()
+                machine = replaying_machine()
                 start = Point(path, directory.identity.cluster_id, 0, 0, machine)
                 if newest is not None:
                     machine.load(store.read(newest))

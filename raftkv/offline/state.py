@@ -31,24 +31,24 @@ class SnapshotState:
         return self.machine.keyspace
 
 
-def load_snapshot(path: str, files: Files | None = None) -> SnapshotState:
+def load_snapshot(path: str, files: Files | None = None, *, into: StateMachine | None = None) -> SnapshotState:
     """Verify the whole file and load it. It may be any copy, under any name. Raises RaftKVError that names it."""
     try:
         file = (files or OsFiles()).open_read(path)
     except OSError as error:
         raise RaftKVError(f"cannot read {path}: {error.strerror or error}") from error
     try:
-        return read_snapshot(file)
+        return read_snapshot(file, into)
     finally:
         file.close()
 
 
-def read_snapshot(file: File) -> SnapshotState:
+def read_snapshot(file: File, into: StateMachine | None = None) -> SnapshotState:
     """As :func:`load_snapshot`, out of any open file (a backup carries a snapshot after a header of its own).
 
     Raises RaftKVError that names the file when it is damaged, of an unknown version, or cannot be read.
     """
-    machine = StateMachine()
+    machine = into or StateMachine()
     try:
         content = SnapshotContent(file, bytes_max=declared_bytes(file))
         configuration, last_entry = unwrap(content.meta.extra)

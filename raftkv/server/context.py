@@ -12,12 +12,13 @@ from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Applied, Replicator
 from raftkv.server.clients import Accounting, Client, ClientRegistry
 from raftkv.server.disk import Archiver, Backups, DiskState, Saves
+from raftkv.server.feed import Feed
 from raftkv.server.pubsub import PubSub
 from raftkv.server.replicas import Replicas
 from raftkv.server.telemetry import Metrics, ProcessUsage, Progress, Slowlog, Statistics
 from raftkv.server.tracking import Tracking
 from raftkv.server.waits import Waiters
-from raftkv.server.writes import Partings, PeerCalls
+from raftkv.server.writes import Forwarder, Partings, PeerCalls
 from raftkv.store.keyspace import Database
 
 if TYPE_CHECKING:
@@ -47,6 +48,8 @@ class Node(Protocol):
     """40 hex digits, new at every start."""
     saves: Saves
     """Snapshots of this node."""
+    forwarder: Forwarder
+    """Brings writes to the leader."""
     calls: PeerCalls
     """What this node asks of others, besides writes."""
 
@@ -68,6 +71,8 @@ class Node(Protocol):
     """Redis servers that copy this node."""
     pubsub: PubSub
     """Who listens to which channels."""
+    feed: Feed
+    """Who is told of each change to which keys."""
     tracking: Tracking
     """Who is told when what he has read changes."""
     partings: Partings

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,6 +21,7 @@ from raftkv.server.clients import Accounting, ClientRegistry, GroupTicket, Ticke
 from raftkv.server.commands.sentinel import tell_of_master
 from raftkv.server.connections import Connection, Door, Feeder, Inlet, Routing
 from raftkv.server.disk import Backups, Disk, DiskCare, DiskState, Replay, Saves, end_soon, make_archiver
+from raftkv.server.feed import Feed, Past
 from raftkv.server.http import HttpServer, make_app
 from raftkv.server.pubsub import CHANNELS_MARK, Notifications, Others, PubSub
 from raftkv.server.reads import Readers
@@ -118,10 +120,7 @@ class ServerNode:
         self.inlet: Feeder = Inlet(self)
 
         begun_s = int(clock.wall_ms() / 1000 - (clock.monotonic() - self.started))
-        self.pubsub = PubSub(Others(raft, lambda: raft.links.info, loop.call_later))
-        self._notifications = Notifications(machine, self.pubsub)
-        self._notifications.choose(settings.notify_keyspace_events)
-        self.tracking = Tracking(machine, clients, loop.call_soon)
+        self._make_messengers()
         self.saves = Saves(raft, clock, begun_s)
         self.backups = Backups(clock.monotonic)
         self.replicas = Replicas(self.run_id, raft, machine, clock, self.log, self._views)
@@ -138,6 +137,16 @@ class ServerNode:
         self._replay = Replay(recovery, raft, machine, self.log)
         self.eventual = None if eventual is None else self._make_eventual(eventual)
         self._hear()
+
+    def _make_messengers(self) -> None:
+        """All that tells clients something unasked."""
+        raft, machine, loop = self.raft, self.machine, self._loop
+        self.pubsub = PubSub(Others(raft, lambda: raft.links.info, loop.call_later))
+        self._notifications = Notifications(machine, self.pubsub)
+        self._notifications.choose(self.settings.notify_keyspace_events)
+        self.tracking = Tracking(machine, self.clients, loop.call_soon)
+        past = Past(raft.replica, Path(self._directory.snapshot_path), self.settings.archive_dir)
+        self.feed = Feed(raft, machine, past, lambda: self.settings, self.clock.monotonic)
 
     def _hear(self) -> None:
         """Of what happens in the layers below."""
@@ -187,6 +196,7 @@ class ServerNode:
         for client in self.clients:
             client.close()
         await self.replicas.stop()
+        await self.feed.stop()
         if self.archiver is not None:
             await self.archiver.stop()
         if self.eventual is not None:
@@ -232,6 +242,7 @@ class ServerNode:
         self._replay.step()
         self._ticker.step()
         self._waiting.step()
+        self.feed.step(now)
         if self.eventual is not None:
             self.eventual.step(now)
 

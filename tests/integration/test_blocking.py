@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -162,6 +163,14 @@ def test_a_session_may_ask_for_a_command_without_its_words(shared_cluster: Clust
         session = wire.do("RAFT.SESSION", "OPEN")[1]
         for name in ("BLMPOP", "BZMPOP", "BLPOP", "XREADGROUP"):
             assert "wrong number of arguments" in str(wire.do("RAFT.SESSION", "RUN", session, 1, 0, name))
+
+
+def test_our_client_waits_for_longer_than_its_deadline_when_asked_to(shared_cluster: Cluster) -> None:
+    with RaftKV(shared_cluster.addresses, deadline_s=1.5) as client, ThreadPoolExecutor() as pool:
+        popped = pool.submit(client.execute, "BLPOP", "q", 0)
+        assert client.execute("XREAD", "COUNT", 1, "BLOCK", 1700, "STREAMS", "s", "$") is None
+        client.rpush("q", "a")
+        assert popped.result() == [b"q", b"a"]
 
 
 def test_a_thousand_waiting_clients_cost_no_entry(shared_cluster: Cluster) -> None:

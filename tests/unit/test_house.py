@@ -90,9 +90,10 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
     "replicas": frozenset({"telemetry", "clients"}),
     "eventual": frozenset({"telemetry", "clients", "writes"}),
     "pubsub": frozenset({"clients"}),
+    "feed": frozenset({"clients"}),
     "tracking": frozenset({"clients"}),
     "context": frozenset(
-        {"tracking", "telemetry", "clients", "writes", "waits", "disk", "replicas", "eventual", "pubsub"}
+        {"feed", "tracking", "telemetry", "clients", "writes", "waits", "disk", "replicas", "eventual", "pubsub"}
     ),
     "commands": frozenset({"telemetry", "clients", "disk", "eventual", "pubsub", "context"}),
     "connections": frozenset({"telemetry", "clients", "writes", "waits", "reads", "context", "commands"}),
@@ -110,6 +111,7 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
             "eventual",
             "pubsub",
             "tracking",
+            "feed",
             "commands",
             "connections",
             "http",

@@ -343,10 +343,8 @@ def test_a_full_disk_refuses_what_scripts_write(replica: Replica) -> None:
 def test_commands_in_scripts_tell_of_their_keys(replica: Replica) -> None:
     told: list[tuple[bytes, bytes]] = []
     machine = replica.machine
-    machine.runner.events = events = Events(
-        lambda: machine.keyspace, lambda _kind, event, _db, key: told.append((event, key))
-    )
-    machine.listen(events, wanted=True)
+    events = Events(lambda: machine.keyspace, lambda _kind, event, _db, key: told.append((event, key)))
+    machine.observe(events, wanted=True)
     replica.eval("redis.call('SET', 'a', 1) redis.call('RPUSH', 'b', 1) redis.call('DEL', 'a')")
     assert told == [(b"set", b"a"), (b"rpush", b"b"), (b"del", b"a")]
 

@@ -256,8 +256,7 @@ def test_nobody_is_served_within_a_transaction_whatever_a_node_tells_of():
     script = b"redis.call('RPUSH', 'l', 'a') return redis.call('LLEN', 'l')"
     telling, silent = Stage(), Stage()
     events = Events(lambda: telling.machine.keyspace, lambda *_: None)
-    telling.machine.runner.events = events
-    telling.machine.listen(events, wanted=True)
+    telling.machine.observe(events, wanted=True)
     results = []
     for stage in (telling, silent):
         stage.ask(1, "BLPOP l 0")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -25,6 +26,8 @@ CHANNEL: Final = Kind.CHANNEL
 PATTERN: Final = Kind.PATTERN
 SHARD: Final = Kind.SHARD
 _NOTHING: Final[dict[bytes, None]] = {}
+WINDOW_BYTES: Final = 4 * 1024 * 1024
+"""So much may wait to be sent, of what can be made as fast as it is taken."""
 
 
 @dataclass(slots=True)
@@ -113,6 +116,8 @@ class Client:
     """It keeps what it reads, and wants to be told when that changes."""
     monitors: bool = False
     """It sees what all clients of this node ask."""
+    follows: bool = False
+    """It is told of changes (RAFT.WATCH)."""
     blocked: bool = False
     """In WAIT or WAITAOF."""
     replica: Replica | None = None
@@ -138,7 +143,19 @@ class Client:
     @property
     def expects(self) -> bool:
         """It is the node's turn to speak: the client's silence is no idleness."""
-        return self.is_owed() or self.monitors or any(self.subscriptions or ())
+        return self.is_owed() or self.monitors or self.follows or any(self.subscriptions or ())
+
+    async def drained(self, monotonic: Callable[[], float], stuck_s: float) -> bool:
+        """Wait until it can take more. False: it is gone, or was closed because it took nothing for so long."""
+        waiting, since = self.buffers()[1], monotonic()
+        while waiting > WINDOW_BYTES and not self.closing:
+            await asyncio.sleep(0.002)
+            left = self.buffers()[1]
+            if left < waiting:
+                waiting, since = left, monotonic()
+            elif monotonic() - since > stuck_s:
+                self.close()
+        return not self.closing
 
     def introduced_as(self, known: Client) -> None:
         """Take over what ``known`` has said of itself."""

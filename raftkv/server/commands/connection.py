@@ -81,6 +81,8 @@ def reset(context: ServerContext, _argv: Argv) -> Reply:
         context.node.pubsub.forget(client)
     if client.tracking is not None:
         context.node.tracking.stop(client)
+    if client.follows:
+        context.node.feed.forget(client)
     if client.monitors:
         context.node.account.monitors.remove(client)
     client.name = ""
@@ -179,6 +181,8 @@ def _hello_options(argv: Argv) -> _HelloOptions:
 def hello(context: ServerContext, argv: Argv) -> Reply:
     client, node = context.client, context.node
     options = _hello_options(argv) if len(argv) > 1 else _HelloOptions(0)
+    if options.proto == 2 and client.follows:
+        raise CommandError("changes are pushed to this connection, which RESP2 cannot do: say RAFT.UNWATCH first")
     if options.credentials is not None:
         authenticate(context, *options.credentials)
     if node.settings.requirepass and not client.authenticated:

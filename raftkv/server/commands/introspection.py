@@ -72,6 +72,10 @@ def _key_specs(one: Command) -> list[Reply]:
         found: Reply = _searched("RO access", ("STREAMS", STREAMS_FROM[one.name]))
         found[b"find_keys"][b"spec"] |= {b"lastkey": -1, b"limit": 2}  # the first half of what follows
         return [found]
+    if one.name == "MIGRATE":
+        found = _searched("RW access delete incomplete", ("KEYS", -2))
+        found[b"find_keys"][b"spec"][b"lastkey"] = -1
+        return [_key_range(uses[0], first, last, step), found]
     if not first:
         counted_at = 2 if one.group == "scripting" or one.name in {"BLMPOP", "BZMPOP"} else 1
         return [_counted_keys(uses[0], counted_at)] if one.key_finder is not None else []

@@ -161,6 +161,7 @@ class Connection(Turns):
         self.node.waiters.leave(client.id)
         self.node.clients.remove(client)
         self.node.pubsub.forget(client)
+        self.node.feed.forget(client)
         if client.tracking is not None:
             self.node.tracking.stop(client)
         self.node.account.monitors.remove(client)

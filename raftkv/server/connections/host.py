@@ -12,7 +12,6 @@ from raftkv.server.connections.routing import Routing
 from raftkv.server.context import Node
 from raftkv.server.reads import Readers
 from raftkv.server.telemetry import Logger
-from raftkv.server.writes import Forwarder
 
 
 class Writes(Protocol):
@@ -83,5 +82,4 @@ class Host(Node, Protocol):
     clients_max: int
     routing: Routing
     readers: Readers
-    forwarder: Forwarder
     inlet: Feeder

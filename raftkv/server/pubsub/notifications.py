@@ -27,9 +27,7 @@ class Notifications:
         chosen = frozenset(letters)
         self._chosen = chosen | _ALL if "A" in chosen else chosen
         wanted = bool(self._chosen & {"K", "E"} and self._chosen & _ALL)
-        if wanted is (self._machine.runner.events is None):
-            self._machine.listen(self._events, wanted=wanted)
-            self._machine.runner.events = self._events if wanted else None
+        self._machine.observe(self._events, wanted=wanted)
 
     def _tell(self, kind: str, event: bytes, database: int, key: bytes) -> None:
         if kind in self._chosen:

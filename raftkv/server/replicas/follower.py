@@ -28,8 +28,6 @@ STEP_KEYS: Final = 32
 """Between two looks at the time."""
 PING_S: Final = 10.0
 """As Redis does, so that the other side knows that the silent link works."""
-WINDOW_BYTES: Final = 4 * 1024 * 1024
-"""So much may wait to be sent."""
 PIECE_BYTES: Final = 1024 * 1024
 STUCK_S: Final = 60.0
 """Who takes nothing for so long is given up (Redis' own repl-timeout)."""
@@ -67,17 +65,8 @@ class Follower:
         """Send, as fast as it is taken. Raises ConnectionError when the client is gone, or takes nothing."""
         client = self.client
         for start in range(0, len(data), PIECE_BYTES):
-            waiting, since = client.buffers()[1], self._monotonic()
-            while waiting > WINDOW_BYTES:
-                await asyncio.sleep(0.002)
-                left = client.buffers()[1]
-                if left < waiting:
-                    waiting, since = left, self._monotonic()
-                elif self._monotonic() - since > STUCK_S:
-                    client.close()
-                    raise ConnectionError("it takes nothing")
-            if client.closing:
-                raise ConnectionError("it is gone")
+            if not await client.drained(self._monotonic, STUCK_S):
+                raise ConnectionError("it is gone, or takes nothing")
             client.write(data[start : start + PIECE_BYTES])
 
     async def follow(self) -> None:

@@ -84,10 +84,14 @@ class Slowlog:
 
 
 def redacted(argv: Sequence[bytes]) -> Sequence[bytes]:
-    """``argv`` with passwords replaced: of AUTH, of HELLO ... AUTH, of CONFIG SET of a secret setting."""
+    """``argv`` with passwords replaced: of AUTH, of HELLO and MIGRATE with AUTH, of CONFIG SET of a secret setting."""
     words = [word.lower() for word in argv[:2]]
     if words[0] == b"auth":
         return [argv[0], *([_REDACTED] * (len(argv) - 1))]
+    if words[0] == b"migrate":
+        lengths = ((at, {b"AUTH": 1, b"AUTH2": 2}.get(word.upper(), 0)) for at, word in enumerate(argv[6:], 7))
+        secret = {at + step for at, length in lengths for step in range(length)}
+        return [_REDACTED if at in secret else word for at, word in enumerate(argv)]
     if words[0] == b"hello":
         at = next((i for i, word in enumerate(argv) if i > 1 and word.lower() == b"auth"), len(argv))
         return [_REDACTED if at < i <= at + 2 else word for i, word in enumerate(argv)]

@@ -1,0 +1,80 @@
+"""Iterators over changes, blocking and asyncio. Each has a connection of its own, and serves one thread or task."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Self
+
+from raftkv.client import sockets, streams
+from raftkv.client.commands import T
+from raftkv.client.following import Change, Following
+from raftkv.errors import RaftKVError
+
+
+class Changes(Following[T]):
+    """See :meth:`raftkv.client.RaftKV.changes`."""
+
+    _connection: sockets.Connection | None
+
+    def __enter__(self) -> Self:
+        while not self._watches and not self._arrived:
+            self._step()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change[T]:
+        while not self._arrived:
+            self._step()
+        return self._take()
+
+    def _step(self) -> None:
+        if self._failure is not None:
+            raise self._failure
+        until, payload = time.monotonic() + self._silence_s, b""
+        try:
+            if self._connection is None:
+                payload = self._begin()
+                self._connection = sockets.Connection(self._address, until)
+            self._hear(self._connection.listen(payload, until))
+        except RaftKVError as error:
+            time.sleep(self._lost(error))
+
+
+class AsyncChanges(Following[T]):
+    """See :meth:`raftkv.client.AsyncRaftKV.changes`. A wait that is cancelled loses nothing."""
+
+    _connection: streams.Connection | None
+
+    async def __aenter__(self) -> Self:
+        while not self._watches and not self._arrived:
+            await self._step()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Change[T]:
+        while not self._arrived:
+            await self._step()
+        return self._take()
+
+    async def _step(self) -> None:
+        if self._failure is not None:
+            raise self._failure
+        until, payload = asyncio.get_running_loop().time() + self._silence_s, b""
+        try:
+            if self._connection is None:
+                payload = self._begin()
+                self._connection = await streams.Connection.open(self._address, until)
+            self._hear(await self._connection.listen(payload, until))
+        except RaftKVError as error:
+            await asyncio.sleep(self._lost(error))

@@ -1,0 +1,143 @@
+"""What commands do to chosen keys, change by change: the matter of RAFT.WATCH.
+
+It follows from the log alone, so every replica finds the same changes, and so does whoever applies the log again later.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+
+from raftkv.commands.registry import Argv, Context
+from raftkv.machine.machine import StateMachine
+from raftkv.store.keyspace import type_name
+
+if TYPE_CHECKING:
+    from raftkv.fast.plain import Buffer
+
+SEARCHED_MAX: Final = 32
+"""To search commands for more names than these costs as much as to run them one by one."""
+SEARCHED_BYTES: Final = 64
+"""Of each name: to find too much does no harm."""
+
+T = TypeVar("T")
+
+
+class Change(NamedTuple):
+    """A key, right after something has happened to it."""
+
+    database: int
+    key: bytes
+    cause: bytes
+    """The name of the command in lower case, or ``expired``."""
+    kind: bytes
+    """As TYPE says it; ``none``: it is gone."""
+    value: bytes | None
+    """Of a string."""
+    expires_ms: int | None
+
+
+class Interest(NamedTuple):
+    """In a key, or in all that begin so."""
+
+    database: int
+    name: bytes
+    is_prefix: bool
+
+
+class Interests(Generic[T]):
+    """Who wants to hear of a key: one look-up for each length that prefixes have, however many there are."""
+
+    def __init__(self) -> None:
+        self._of: dict[tuple[int, bytes, bool], dict[T, None]] = {}
+        self._lengths: Counter[int] = Counter()
+        self._names: re.Pattern[bytes] | None = None
+
+    def add(self, who: T, interests: Iterable[Interest]) -> None:
+        """No interest comes twice."""
+        for one in interests:
+            self._of.setdefault(one, {})[who] = None
+            self._lengths[len(one.name)] += one.is_prefix
+        self._changed()
+
+    def remove(self, who: T, interests: Iterable[Interest]) -> None:
+        """What was added."""
+        for one in interests:
+            del self._of[one][who]
+            if not self._of[one]:
+                del self._of[one]
+            self._lengths[len(one.name)] -= one.is_prefix
+        self._changed()
+
+    def _changed(self) -> None:
+        self._lengths, self._names = +self._lengths, None
+
+    def of(self, database: int, key: bytes) -> dict[T, None]:
+        """All who are interested, each once."""
+        found = dict(self._of.get((database, key, False), ()))
+        for length in self._lengths:
+            found.update(self._of.get((database, key[:length], True), ()))
+        return found
+
+    def may_be_in(self, raw: Buffer) -> bool:
+        """False when these bytes certainly name no key of interest."""
+        if len(self._of) > SEARCHED_MAX:
+            return True
+        if self._names is None:
+            self._names = re.compile(b"|".join(re.escape(name[:SEARCHED_BYTES]) for _, name, _ in self._of))
+        return self._names.search(raw) is not None
+
+
+class Changes(Generic[T]):
+    """Observes a machine (:class:`raftkv.machine.runner.Observer`), and keeps what is of interest until it is taken."""
+
+    def __init__(
+        self, machine: StateMachine, interests: Interests[T],
+        on_first: Callable[[], object] = lambda: None, on_gap: Callable[[], None] = lambda: None,
+    ) -> None:  # fmt: skip
+        """``on_first``: there is something to be taken. ``on_gap``: a snapshot has skipped entries."""
+        self._machine = machine
+        self._interests = interests
+        self._on_first = on_first
+        self._on_gap = on_gap
+        self._touched: dict[tuple[int, bytes], None] | None = None
+        """By the command that runs; None between commands."""
+        self._found: dict[int, list[Change]] = {}
+
+    def take(self) -> dict[int, list[Change]]:
+        """What has happened since the last time, by entry."""
+        found, self._found = self._found, {}
+        return found
+
+    def concerns(self, raw: Buffer) -> bool:
+        return self._interests.may_be_in(raw)
+
+    def begin(self) -> None:
+        self._touched = {}
+
+    def changed(self, database: int, key: bytes) -> None:
+        if not self._interests.of(database, key):
+            return
+        if self._touched is None:
+            self._note(database, key, b"expired")
+        else:
+            self._touched[database, key] = None
+
+    def end(self, _context: Context, argv: Argv) -> None:
+        touched, self._touched = self._touched, None
+        for database, key in touched or ():
+            self._note(database, key, argv[0].lower())
+
+    def replaced(self) -> None:
+        self._on_gap()
+
+    def _note(self, number: int, key: bytes, cause: bytes) -> None:
+        database = self._machine.keyspace.databases[number]
+        value = database.raw(key)
+        kind = b"none" if value is None else type_name(value).encode()
+        change = Change(number, key, cause, kind, value if kind == b"string" else None, database.expiries.get(key))
+        if not self._found:
+            self._on_first()
+        self._found.setdefault(self._machine.index, []).append(change)

@@ -1,0 +1,155 @@
+"""MIGRATE: keys go to another server. https://redis.io/docs/latest/commands/migrate/, version 7.0.
+
+Redis stands still until the other server has answered. A cluster must not: so the keys are watched, copied, and then
+removed only if nobody has changed them meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.registry import Argv, command
+from raftkv.errors import CommandError, ProtocolError, RaftKVError
+from raftkv.machine.batch import TXN, WATCH, Group, Watched
+from raftkv.protocol.decoder import ReplyParser
+from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.protocol.replies import OK, Reply
+from raftkv.server.clients import GroupTicket
+from raftkv.server.commands.common import completed
+from raftkv.server.context import ServerContext
+
+PIECE_BYTES: Final = 64 * 1024
+"""The timeout holds for each piece, not for all."""
+REPLY_BYTES_MAX: Final = 4096
+"""For each command; whoever says more is no Redis."""
+_PASSWORDS: Final = {b"AUTH": 1, b"AUTH2": 2}
+
+
+class TargetError(RaftKVError):
+    """The keys are still here, and may be over there, too."""
+
+    code = "IOERR"
+    definite = False
+
+
+@dataclass(slots=True)
+class _Options:
+    keys: list[bytes]
+    copy: bool = False
+    replace: Argv = field(default_factory=list)
+    login: list[Argv] = field(default_factory=list)
+
+
+def _parse(argv: Argv) -> _Options:
+    found, at = _Options(argv[3:4]), 6
+    while at < len(argv):
+        word, at = argv[at].upper(), at + 1
+        if word == b"COPY":
+            found.copy = True
+        elif word == b"REPLACE":
+            found.replace = [word]
+        elif word in _PASSWORDS and at + _PASSWORDS[word] <= len(argv):
+            found.login = [[b"AUTH", *argv[at : at + _PASSWORDS[word]]]]
+            at += _PASSWORDS[word]
+        elif word != b"KEYS":
+            raise syntax_error()
+        elif argv[3]:
+            raise CommandError("When using MIGRATE KEYS option, the key argument must be set to the empty string")
+        else:
+            found.keys, at = argv[at:], len(argv)
+    return found
+
+
+def _keys(argv: Argv) -> list[bytes]:
+    with suppress(CommandError):
+        return _parse(argv).keys
+    return []
+
+
+@command("MIGRATE", arity=-6, flags="write dangerous movablekeys", keys=(3, 3, 1), key_finder=_keys, group="generic",
+         since="2.6.0", scope="server", complexity="O(N) for N elements",
+         syntax="host port key destination-db timeout [COPY] [REPLACE] [AUTH password | AUTH2 username password] [KEYS key [key ...]]",
+         summary="Move keys to a Redis or another cluster. Others are served meanwhile: if they change one, all stay here, "
+         "too, and the answer is an error. Not in transactions.")  # fmt: skip
+async def migrate(context: ServerContext, argv: Argv) -> Reply:
+    options, database = _parse(argv), context.client.db
+    timeout_ms = parse_int(argv[5])
+    greeting = [*options.login, [b"SELECT", b"%d" % parse_int(argv[4])]]
+    if context.client.eventual:
+        raise CommandError(f"database {database} is eventual: MIGRATE cannot know of writes at other nodes. Use DUMP")
+    if not options.keys:
+        return "NOKEY"
+    since = 0 if options.copy else await _order(context, WATCH, [options.keys])
+    found = await _order(context, TXN, [[name, key] for key in options.keys for name in (b"DUMP", b"PTTL")])
+    restores = [
+        [b"RESTORE", key, b"%d" % max(0, left_ms), payload, *options.replace]
+        for key, payload, left_ms in zip(options.keys, found[::2], found[1::2], strict=True)
+        if payload is not None
+    ]
+    if not restores:
+        return "NOKEY"
+    replies = await _hand_over(argv[1], argv[2], timeout_ms / 1000 if timeout_ms > 0 else 1, greeting, restores)
+    moved = [words[1] for words, reply in zip(restores, replies, strict=True) if reply == b"OK"]
+    if moved and not options.copy:
+        watches = tuple(Watched(database, key, since) for key in moved)
+        if await _order(context, TXN, [[b"DEL", *moved]], watches) is None:
+            raise TargetError("a key was changed while it was copied: all stay here, too. Migrate again with REPLACE")
+    _check(replies)
+    return OK
+
+
+async def _order(context: ServerContext, kind: int, commands: list[Argv], watches: tuple[Watched, ...] = ()) -> Any:
+    """The result in plain values, whether this node has made it or the leader has sent it."""
+    group = Group(kind, context.client.db, len(commands), encode_commands(commands), watches)
+    result: Reply = await completed(lambda done: context.node.forwarder.submit(GroupTicket(group, commands, 2, done)))
+    (value,) = ReplyParser().feed(encode(result, 2))
+    if isinstance(value, RaftKVError):
+        raise value
+    return value
+
+
+async def _hand_over(
+    host: bytes, port: bytes, timeout_s: float, greeting: list[Argv], restores: list[Argv]
+) -> list[Any]:
+    number = parse_int(port, "the port must be a number from 1 to 65535", low=1, high=65535)
+    try:
+        reader, writer = await asyncio.wait_for(asyncio.open_connection(host.decode(), number), timeout_s)
+    except (OSError, ValueError):
+        raise TargetError("error or timeout connecting to the client") from None
+    try:
+        _check(await _converse(reader, writer, greeting, timeout_s))  # first: else keys go to another database
+        return await _converse(reader, writer, restores, timeout_s)
+    except (OSError, ProtocolError):
+        raise TargetError("error or timeout reading to target instance") from None
+    finally:
+        writer.transport.abort()
+
+
+async def _converse(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, commands: list[Argv], timeout_s: float
+) -> list[Any]:
+    data = encode_commands(commands)
+    for at in range(0, len(data), PIECE_BYTES):
+        if writer.is_closing():
+            raise ConnectionError
+        writer.write(data[at : at + PIECE_BYTES])
+        await asyncio.wait_for(writer.drain(), timeout_s)
+    parser, room = ReplyParser(), REPLY_BYTES_MAX * len(commands)
+    replies: list[Any] = []
+    while len(replies) < len(commands):
+        piece = await asyncio.wait_for(reader.read(room), timeout_s)
+        if not piece:
+            raise ConnectionError
+        room -= len(piece)
+        replies += parser.feed(piece)
+    return replies[: len(commands)]
+
+
+def _check(replies: list[Any]) -> None:
+    for reply in replies:
+        if reply != b"OK":
+            raise CommandError(f"Target instance replied with error: {reply}")

@@ -1,0 +1,205 @@
+"""Changes that lie in the past.
+
+The log holds commands, not what they did, and keeping that too would make every write pay for watchers who may never
+come. So a forked child finds it out again: it loads an earlier state, and applies the entries since.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import os
+import signal
+import socket
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import chain, takewhile
+from pathlib import Path
+from struct import Struct
+from typing import Any, BinaryIO, Final
+
+import msgspec
+
+from persistence.archive import Place, entries_after
+from persistence.errors import ArchiveError
+from persistence.files import OsFiles
+from persistence.points import route
+from persistence.snapshot_file import NAME, order
+from raftkv import forked
+from raftkv.consensus.engine import REGULAR
+from raftkv.consensus.replica import Replica
+from raftkv.errors import BusyError, RaftKVError
+from raftkv.machine.changes import Change, Changes, Interests
+from raftkv.machine.machine import StateMachine
+from raftkv.offline.backup import told
+from raftkv.offline.points import Target, of_archive, replaying_machine
+from raftkv.offline.state import load_snapshot
+
+STEP_ENTRIES: Final = 256
+STEP_BYTES: Final = 1 << 20
+"""So much of the log is read in one turn of the event loop."""
+HOLD_BYTES: Final = 1 << 30
+"""So much of it is kept, at most, for a child that has not read it yet."""
+
+_FRAME: Final = Struct(">QQ")
+"""Index and length: of an entry on the way to the child, of its changes on the way back. Index 0: why it gives up."""
+_decode = msgspec.msgpack.Decoder(list[Change]).decode
+
+
+class TooOldError(RaftKVError):
+    """This node cannot tell any more what happened then."""
+
+    code = "TOOOLD"
+
+
+@dataclass(frozen=True, order=True)
+class Way:
+    """To the state after entry ``index``, from where the log goes on: a snapshot, the archive, or nothing before it."""
+
+    index: int = 0
+    snapshot: str = ""
+    archive: str = ""
+
+
+class Past:
+    """Of one node; one replay at a time."""
+
+    def __init__(self, replica: Replica, snapshots: Path, archive: Path | None) -> None:
+        self._replica = replica
+        self._snapshots = snapshots
+        self._archive = archive
+        self._unread = 0
+
+    async def way_to(self, first: int) -> Way:
+        """Where a replay begins that shows entry ``first``. Raises TooOldError, or RaftKVError for unreadable files."""
+        return await asyncio.to_thread(self._way_to, first, self._replica.core.log.first_index - 1)
+
+    def _way_to(self, first: int, before_log: int) -> Way:
+        with told(str(self._snapshots)):
+            ways = [Way(order(one.name)[0], str(one)) for one in self._snapshots.iterdir() if NAME.fullmatch(one.name)]
+        ways = [one for one in (Way(), *sorted(ways)) if one.index >= before_log]
+        if earlier := [one for one in ways if one.index < first]:
+            return earlier[-1]
+        if self._archive is not None:
+            with told(str(self._archive)), suppress(ArchiveError):
+                if route(str(self._archive), OsFiles(), to_index=max(1, first - 1)).run.last >= before_log:
+                    return Way(max(before_log, first - 1), archive=str(self._archive))
+        since = f"begins with entry {ways[0].index + 1}" if ways else "has no snapshot to begin with"
+        raise TooOldError(
+            f"entry {first} is too old: what this node can tell from its log {since}, and no archive of its own leads "
+            "there. Ask a node with archive_dir, or watch from now on and read the keys anew"
+        )
+
+    async def changes(
+        self, way: Way, first: int, last: int, interests: Interests[Any]
+    ) -> AsyncGenerator[tuple[int, list[Change]], None]:
+        """Of the applied entries ``first`` to ``last``, by entry; the last one comes in any case. Raises RaftKVError."""
+        with told("a process that replays the log"):
+            ours, theirs = socket.socketpair()
+            with ours, theirs:
+                child = forked.start(
+                    "a replay", lambda: _replay(theirs, way, first, last, interests), {theirs.fileno()}
+                )
+                theirs.close()
+                try:
+                    reader, writer = await asyncio.open_unix_connection(sock=ours.dup())
+                    feeding = asyncio.create_task(self._feed(writer, way.index + 1, last))
+                    try:
+                        index = 0
+                        while index < last:
+                            index, found = await _next(reader)
+                            yield index, found
+                    finally:
+                        feeding.cancel()
+                        writer.transport.abort()
+                        await asyncio.gather(feeding, return_exceptions=True)
+                finally:
+                    os.kill(child, signal.SIGKILL)
+                    await asyncio.to_thread(os.waitpid, child, 0)
+
+    async def _feed(self, writer: asyncio.StreamWriter, first: int, last: int) -> None:
+        """Where this ends early, for whatever reason, the child says which entry it lacks."""
+        log, self._unread = self._replica.core.log, first
+        self._replica.retention.hold("watch", lambda: self._unread, HOLD_BYTES)
+        try:
+            while log.first_index <= self._unread <= last:
+                entries = log.entries(self._unread, min(STEP_ENTRIES, last + 1 - self._unread), STEP_BYTES)
+                self._unread = entries[-1][1] + 1
+                writer.write(b"".join(_framed(index, payload) for payload, index, _ in entries))
+                await writer.drain()
+                await asyncio.sleep(0)  # a child that keeps up would else keep the loop
+        finally:
+            self._replica.retention.release("watch")
+            writer.write_eof()
+
+
+def _framed(index: int, body: bytes) -> bytes:
+    return _FRAME.pack(index, len(body)) + body
+
+
+async def _next(reader: asyncio.StreamReader) -> tuple[int, list[Change]]:
+    try:
+        index, size = _FRAME.unpack(await reader.readexactly(_FRAME.size))
+        body = await reader.readexactly(size)
+    except asyncio.IncompleteReadError:
+        raise BusyError("its process has ended, perhaps for lack of memory") from None
+    if not index:
+        raise BusyError(body.decode())
+    return index, _decode(body)
+
+
+# ------------------------------------------------------------------ in the child
+def _replay(parent: socket.socket, way: Way, first: int, last: int, interests: Interests[Any]) -> None:
+    logging.disable()  # scripts have said it once
+    try:
+        machine, archived = _begin(way, first)
+        gc.freeze()  # what was inherited stays untouched, what the entries leave is collected
+        gc.enable()
+        changes = Changes(machine, interests)
+        index, observes = way.index, False
+        for index, payload in chain(archived, _received(parent.makefile("rb"))):
+            if index >= first and not observes:
+                observes = True
+                machine.observe(changes, wanted=True)
+            if payload[0] == REGULAR:
+                machine.apply(index, payload)
+            found = changes.take().get(index, [])
+            if found or index == last:
+                parent.sendall(_framed(index, msgspec.msgpack.encode(found)))
+            if index == last:
+                return
+        raise RaftKVError(f"entry {index + 1} cannot be read from the log")
+    except RaftKVError as error:
+        parent.sendall(_framed(0, error.message.encode(errors="replace")))
+        signal.pause()  # to end with entries unread would reset the connection, and lose the reason
+
+
+def _begin(way: Way, first: int) -> tuple[StateMachine, Iterator[tuple[int, bytes]]]:
+    """A state before entry ``first``, and the entries between it and the log."""
+    if way.archive:
+        point = of_archive(way.archive, Target(index=max(1, first - 1)))  # entry 1 changes nothing
+        return point.machine, _archived(way, Place(point.index, point.term))
+    machine = replaying_machine()
+    if way.snapshot:
+        load_snapshot(way.snapshot, into=machine)
+    return machine, iter(())
+
+
+def _archived(way: Way, start: Place) -> Iterator[tuple[int, bytes]]:
+    files, index = OsFiles(), start.index
+    with told(way.archive):
+        found = route(way.archive, files, to_index=start.index)
+        entries = entries_after(files, found.run, start, found.cluster_id)
+        for one in takewhile(lambda one: one.index <= way.index, entries):
+            index = one.index
+            yield index, one.payload
+    if index != way.index:
+        raise RaftKVError(f"entry {index + 1} is neither in the archive nor in the log")
+
+
+def _received(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
+    while head := file.read(_FRAME.size):
+        index, size = _FRAME.unpack(head)
+        yield index, file.read(size)

@@ -1,0 +1,63 @@
+"""MIGRATE answers as a Redis does, and never removes what has not arrived."""
+
+from __future__ import annotations
+
+import socket
+
+import pytest
+
+from tests.differential.harness import redis_server
+from tests.differential.resp import read
+from tests.integration.wire import OK, Wire, resp
+from tests.ports import free_ports
+
+CASES = (
+    "a 0 9000", "a 3 9000 COPY", "missing 0 9000", "taken 0 9000", "taken 0 9000 REPLACE", "- 0 9000 KEYS a l missing",
+    "- 0 9000 KEYS a taken l", "- 0 9000 KEYS", "a 0 9000 KEYS l", "a x 9000", "a 0 x", "a 0 9000 AUTH", "a 0 9000 FOO",
+    "a 0 9000 AUTH2 default any",
+)  # fmt: skip
+
+
+def test_beside_redis(shared_cluster, tmp_path):
+    def outcome(port, case):
+        with Wire(port) as source, Wire(target_port) as target:
+            for words in ("FLUSHALL", "SET a 1 EX 1000", "RPUSH l x y", "SET taken new"):
+                source.do(*words.split())
+            target.do("FLUSHALL")
+            target.do("SET", "taken", "old")
+            reply = source.do("MIGRATE", "127.0.0.1", target_port, *(word.strip("-") for word in case.split()))
+            looks = ("MGET a taken", "PERSIST a", "LRANGE l 0 -1", "SELECT 3", "GET a")
+            return reply, [one.do(*look.split()) for one in (source, target) for look in looks]
+
+    with redis_server(tmp_path) as redis_port, redis_server(tmp_path) as target_port:
+        for case in CASES:
+            expected = outcome(redis_port, case)
+            assert [outcome(port, case) for port in shared_cluster.ports] == 3 * [expected], case
+
+
+@pytest.mark.parametrize("trouble", ["changed", "hangs up", "nonsense"])
+def test_what_may_not_have_arrived_stays(shared_cluster, trouble):
+    with (
+        socket.create_server(("127.0.0.1", *free_ports(1))) as server,
+        Wire(shared_cluster.ports[0]) as source,
+        Wire(shared_cluster.ports[0]) as other,
+    ):
+        source.do("SET", "k", 1)
+        source.send(resp("MIGRATE", *server.getsockname(), "k", 0, 20_000))
+        server.settimeout(20)
+        with server.accept()[0] as target, target.makefile("rb") as asked:
+            read(asked)
+            target.sendall(b"+OK\r\n")
+            assert read(asked)[1][0] == ("bulk", b"RESTORE")
+            if trouble == "changed":
+                assert other.do("SET", "k", 2) == OK
+            target.sendall({"changed": b"+OK\r\n", "hangs up": b"", "nonsense": b"HTTP/1.1 400\r\n"}[trouble])
+        assert source.read()[1].startswith("IOERR")
+        assert source.do("EXISTS", "k") == ("integer", 1)
+
+
+def test_its_password_is_not_shown(shared_cluster):
+    with Wire(shared_cluster.ports[0]) as monitor, Wire(shared_cluster.ports[0]) as client:
+        monitor.do("MONITOR")
+        client.do("MIGRATE", "127.0.0.1", shared_cluster.ports[0], "auth", 0, 1, "AUTH2", "ada", "secret", "COPY")
+        assert monitor.read()[1].endswith('"auth" "0" "1" "AUTH2" "(redacted)" "(redacted)" "COPY"')
