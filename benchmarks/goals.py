@@ -61,6 +61,16 @@ GOALS: Final = (
         2.0,
         at_most=True,
     ),
+    Goal("EVAL 50x16 : plain Redis", "raftkv/EVAL 50x16", ("redis/EVAL 50x16",), 0.3),
+    Goal("XADD 50x16 : SET", "raftkv/XADD 50x16", ("raftkv/SET 50x16",), 1.0),
+    Goal("PUBLISH to 100 : plain Redis", "raftkv/PUBLISH 50x1", ("redis/PUBLISH 50x1",), 0.3),
+    Goal(
+        "RPUSH to BLPOP, p50 : SET",
+        "raftkv/RPUSH to BLPOP 1x1, p50 ms",
+        ("raftkv/SET at rest 1x1, p50 ms",),
+        1.5,
+        at_most=True,
+    ),
     Goal("memory of a node, 1 M keys : Redis", "raftkv/memory MiB", ("redis/memory MiB",), 1.3, at_most=True),
     Goal(
         "the same after a restart : Redis",

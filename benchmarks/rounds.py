@@ -6,9 +6,10 @@ So no two compete for the machine, and what it does over an hour strikes all. Ev
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from functools import partial
 from typing import Final, NamedTuple
 
-from benchmarks import default_tests
+from benchmarks import default_tests, messages
 from benchmarks.run import Run
 from benchmarks.systems import (
     Etcd,
@@ -27,6 +28,7 @@ SYSTEMS: Final[dict[str, type[LoadedSystem]]] = {
     for system in (RaftKV, RedisAlone, RedisReplicated, RedisSynced, Etcd, Eventual, RedisEverySecond)
 }
 DEFAULT_TESTS: Final = "default-tests"
+MESSAGES: Final = "messages"
 
 
 class Case(NamedTuple):
@@ -61,15 +63,18 @@ CASES: Final[dict[str, dict[str, tuple[Case, ...]]]] = {
         "raftkv-eventual": _cases("set get", "50x1 50x16 50x100"),
         "redis-everysec": _cases("set get", "50x1 50x16 50x100"),
     },
+    MESSAGES: {"raftkv": (), "redis": ()},
     DEFAULT_TESTS: {"raftkv": (), "redis": ()},
 }
-"""Part of the comparison to system to its cases. The default tests are no cases: redis-benchmark makes that load."""
+"""Part of the comparison to system to its cases. The last two parts make their own load."""
 
 
 def names() -> Iterator[str]:
     """``system/case`` of everything that the rounds measure."""
     for systems in CASES.values():
         yield from (f"{system}/{case.name}" for system, cases in systems.items() for case in cases)
+    for system in CASES[MESSAGES]:
+        yield from (f"{system}/{name}" for name in messages.MEASURES)
     for system in CASES[DEFAULT_TESTS]:
         yield from (f"{system}/{default_tests.PREFIX}{test.name}" for test in default_tests.TESTS)
 
@@ -99,6 +104,9 @@ def _turn(run: Run, name: str, parts: Collection[str]) -> None:
             _sample(run, system, case)
         if DEFAULT_TESTS in parts and name in CASES[DEFAULT_TESTS]:
             _default_tests(run, system)
+        if MESSAGES in parts and name in CASES[MESSAGES]:
+            for title, one in messages.MEASURES.items():
+                run.sample(name, title, partial(system.metered, partial(one, system, run.extent.share)))
 
 
 def _sample(run: Run, system: LoadedSystem, case: Case) -> None:

@@ -166,6 +166,8 @@ class LoadedSystem(System):
 
     first: ClassVar[str] = ""
     """What each connection of the load generator begins with."""
+    ports: list[int]
+    """Of all nodes, for clients."""
 
     def roles(self) -> Roles:
         """Its processes, by what they do now."""
@@ -272,6 +274,7 @@ class RaftKV(LoadedSystem):
         self.members = next(
             layout for port in ports if not ports_in_use(layout := fixed_layout(self.count, port, data))
         )  # fmt: skip
+        self.ports = [member.client_port for member in self.members]
         command = [
             sys.executable, "-m", "raftkv", "dev", "--nodes", str(self.count), "--port", str(self.members[0].client_port),
             "--data", str(data), "--restart", *self.options,

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 FEW: Final = 4
 """So many parsed commands gain nothing by going back to their bytes."""
+_SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL eval evalsha fcall".split())
+"""Nor do these, however many."""
 
 
 class Observer(Listener, Protocol):
@@ -198,6 +200,6 @@ class Runner:
         parsed = asker.parsed
         if not asker.encoded:
             return self.run(context, parsed or [])
-        if parsed is None or len(parsed) > FEW:
+        if parsed is None or (len(parsed) > FEW and not _SCRIPTS.issuperset([argv[0] for argv in parsed])):
             return self.answer(context, asker.raw, asker.count, asker.proto, asker.room, writes=writes)
         return encoded(parsed, self.run(context, parsed), asker.proto, asker.room)

@@ -29,7 +29,7 @@ class Outlet(asyncio.Protocol):
         self.node = node
         self._closed = False
         self._held: bytearray | None = None
-        """Replies of commands that are being stepped through."""
+        """Replies of commands that are being stepped through, or the messages of this turn and what follows them."""
 
     def write(self, data: bytes) -> None:
         """Send bytes that are RESP already."""
@@ -38,8 +38,26 @@ class Outlet(asyncio.Protocol):
             self._send(data)
 
     def push(self, data: bytes) -> None:
-        """Send a message that the client has not asked for just now, unless it leaves too many unread."""
-        self.write(data)
+        """Send a message that the client has not asked for just now, unless it leaves too many unread.
+
+        Those of one turn of the loop leave together: a system call for each subscriber and message is most of the work.
+        """
+        held = self._held
+        if held is None:
+            held = self._held = bytearray()
+            asyncio.get_running_loop().call_soon(self._end_of_turn)
+        held += data
+        self.client.seat.clear = False
+        self.node.metrics.bytes_out += len(data)
+        if len(held) > HELD_BYTES:
+            self._let_messages_go()
+
+    def _end_of_turn(self) -> None:
+        self._let_messages_go()
+        self._held = None
+
+    def _let_messages_go(self) -> None:
+        self._let_go()
         if not self.client.seat.clear and not self.transport.is_closing():
             size = self.transport.get_write_buffer_size()
             limit = self.node.settings.pubsub_output_buffer_limit
@@ -54,6 +72,7 @@ class Outlet(asyncio.Protocol):
             self._give(data)
         else:
             held += data
+            self.client.seat.clear = False  # no reply may overtake it
             if len(held) > HELD_BYTES:
                 self._let_go()
 

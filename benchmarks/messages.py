@@ -1,0 +1,101 @@
+"""What frameworks lean on: a script, a stream, a channel with many subscribers, a queue with somebody who waits."""
+
+from __future__ import annotations
+
+import select
+import socket
+import statistics
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Final
+
+from benchmarks import tools
+from benchmarks.default_tests import CLIENTS, KEYS, PIPELINE
+from benchmarks.systems import LoadedSystem
+from benchmarks.tools import BenchError, Sample
+from raftkv.cli.connection import Connection
+from raftkv.cli.topology import LOOPBACK
+from raftkv.protocol.encoder import encode_command
+
+VALUE: Final = "x" * tools.VALUE_BYTES
+SCRIPT: Final = "return redis.call('SET', KEYS[1], ARGV[1])"
+SUBSCRIBERS: Final = 100
+REST_S: Final = 0.004
+"""Before each command that is timed alone: the consumer has come to wait by then, and the nodes rest."""
+WITHIN_S: Final = 30.0
+
+Measure = Callable[[LoadedSystem, float], Sample]
+"""With the share of the usual number of requests."""
+
+
+def _piped(requests: int, *words: str) -> Measure:
+    return lambda system, share: tools.redis_benchmark(
+        system.port, words, clients=CLIENTS, pipeline=PIPELINE, requests=int(requests * share), random=KEYS
+    )
+
+
+def _publish(system: LoadedSystem, share: float) -> Sample:
+    """The clock stops when the last subscriber has the last message."""
+    requests, ports, leader = int(30_000 * share), system.ports, system.port
+    size = len(encode_command([b"message", b"news", VALUE.encode()]))
+    with ExitStack() as stack, ThreadPoolExecutor() as pool:
+        addresses = [(LOOPBACK, ports[number % len(ports)]) for number in range(SUBSCRIBERS)]
+        subscribers = [stack.enter_context(socket.create_connection(one)) for one in addresses]
+        for one in subscribers:
+            one.sendall(b"SUBSCRIBE news\r\n")
+            one.recv(100)
+        took_s = pool.submit(_drain, subscribers, SUBSCRIBERS * requests * size)
+        sample = tools.redis_benchmark(
+            leader, ("PUBLISH", "news", VALUE), clients=CLIENTS, pipeline=1, requests=requests, random=KEYS
+        )
+        return replace(sample, per_second=requests / took_s.result())
+
+
+def _drain(sockets: Sequence[socket.socket], left: int) -> float:
+    """Seconds from the first of so many bytes to the last."""
+    room, began = bytearray(1 << 20), 0.0
+    while left > 0:
+        sizes = [one.recv_into(room) for one in select.select(sockets, [], [], WITHIN_S)[0]]
+        if not sizes or not all(sizes):
+            raise BenchError(f"{left} bytes of messages have not arrived")
+        left, began = left - sum(sizes), began or time.perf_counter()
+    return time.perf_counter() - began
+
+
+def _alone(*, queue: bool) -> Measure:
+    """From sending RPUSH until the consumer has the element, or from sending SET until its answer."""
+
+    def measure(system: LoadedSystem, share: float) -> Sample:
+        port, took_ms = system.port, []
+        write = encode_command([b"RPUSH", b"jobs", VALUE.encode()] if queue else [b"SET", b"job", VALUE.encode()])
+        with (
+            Connection(LOOPBACK, port, timeout_s=WITHIN_S) as producer,
+            Connection(LOOPBACK, port, timeout_s=WITHIN_S) as consumer,
+        ):
+            for _ in range(int(500 * share)):
+                if queue:
+                    consumer.send(encode_command([b"BLPOP", b"jobs", b"0"]))
+                time.sleep(REST_S)
+                began = time.perf_counter()
+                producer.send(write)
+                reply = (consumer if queue else producer).read()
+                took_ms.append(1000 * (time.perf_counter() - began))
+                if reply not in ("OK", [b"jobs", VALUE.encode()]) or (queue and producer.read() != 1):
+                    raise BenchError(f"the answer was {reply!r}")
+        cuts = statistics.quantiles(took_ms, n=100)
+        return Sample(1000 / statistics.mean(took_ms), cuts[49], cuts[98], 0, len(took_ms))
+
+    return measure
+
+
+MEASURES: Final[dict[str, Measure]] = {
+    "SET at rest 1x1": _alone(queue=False),
+    "RPUSH to BLPOP 1x1": _alone(queue=True),
+    "PUBLISH 50x1": _publish,
+    "SET 50x16": _piped(400_000, "SET", "key:__rand_int__", VALUE),
+    "XADD 50x16": _piped(400_000, "XADD", "stream", "*", "field", VALUE),
+    "EVAL 50x16": _piped(100_000, "EVAL", SCRIPT, "1", "key:__rand_int__", VALUE),
+}
