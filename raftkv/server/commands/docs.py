@@ -58,7 +58,7 @@ not got stays pending for it, as in Redis: it reads its history after a lost con
 _MISSING_HEAD: Final = """\
 ## Not here
 
-Redis has commands for its own replication, persistence and clusters. Their errors say the same as this table.
+Redis has commands for its own replication, persistence, clusters and users. Their errors say the same as this table.
 
 | command | what there is instead |
 |---|---|"""
@@ -100,11 +100,8 @@ def render(commands: Iterable[Command]) -> str:
 def load_all() -> list[Command]:
     """Every command that a node has: importing the packages declares them."""
     import raftkv.commands
-    import raftkv.server.commands
+    import raftkv.server.commands  # noqa: F401 -- fills the table
 
-    load = getattr(raftkv.commands, "load_all", None)
-    if callable(load):
-        load()
     return all_commands()
 
 

@@ -1,6 +1,6 @@
 """RAFT.SESSION: exactly-once writes for clients that retry (raftkv's own does).
 
-The functions are run by the connection (:mod:`raftkv.server.connections.flow`), because they replicate; declared here, so that the
+The functions are run by the connection (:mod:`raftkv.server.connections.sessions`), because they replicate; declared here, so that the
 table is complete.
 """
 

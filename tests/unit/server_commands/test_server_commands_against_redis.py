@@ -15,6 +15,7 @@ from collections.abc import Iterator
 import hiredis
 import pytest
 
+from raftkv.commands.instead import INSTEAD
 from raftkv.commands.registry import all_commands
 from raftkv.errors import RaftKVError
 from raftkv.protocol.encoder import encode, encode_command
@@ -187,3 +188,8 @@ def test_where_the_keys_are_and_how_they_are_used(redis_port):
             assert unordered(specs(ours)) == unordered(specs(theirs)), one.name
             compared += 1
     assert compared > 150
+
+
+def test_each_command_of_redis_is_here_or_says_what_to_use_instead(redis_port):
+    theirs = {name.decode().upper().replace("|", " ") for name in parsed(ask(redis_port, [b"COMMAND", b"LIST"])[0])}
+    assert theirs - {one.full_name for one in with_subcommands(all_commands())} == set(INSTEAD)
