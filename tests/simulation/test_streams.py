@@ -10,7 +10,7 @@ import pytest
 
 from chaos.sim.checks import Violation
 from chaos.sim.clients import resp
-from chaos.sim.expiring import Asking, Mortals
+from chaos.sim.expiring import Asking
 from chaos.sim.profiles import PROFILES
 from chaos.sim.world import World, judged
 from raftkv.errors import RaftKVError
@@ -39,7 +39,7 @@ class Streamer(Asking):
     """Adds, reads and claims, at any node."""
 
     def __init__(self, world: World, name: str, seen: Seen) -> None:
-        super().__init__(world, name, Mortals())
+        super().__init__(world, name)
         self.seen = seen
 
     def next(self) -> None:
