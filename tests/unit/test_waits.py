@@ -28,6 +28,7 @@ class Node:
         self.ticks = 0
         self.waiters = Waiters(b"n1/a", self.order, self.tick, self.later, lambda: self.now, request_s=5.0)
         self.got: dict[int, list[object]] = {}
+        self.blocked: list[int] = []
 
     def order(self, group: Group, done) -> None:
         self.orders.append((b" | ".join(b" ".join(words) for words in commands_in(group)).decode(), done))
@@ -40,10 +41,10 @@ class Node:
 
     def run(self, seconds: float) -> None:
         self.now += seconds
-        due = [one for one in self.timers if one[0] <= self.now]
-        self.timers = [one for one in self.timers if one[0] > self.now]
-        for _, work in due:
-            work()
+        while due := [one for one in self.timers if one[0] <= self.now]:
+            self.timers = [one for one in self.timers if one[0] > self.now]
+            for _, work in due:
+                work()
 
     def wait(self, client: int, patience_ms: int = 0, *, is_there: bool = True) -> None:
         def done(answer, error) -> bool:
@@ -51,7 +52,7 @@ class Node:
                 self.got.setdefault(client, []).append(answer or error)
             return is_there
 
-        self.waiters.wait(client, Wish([b"BLPOP", b"q", b"0"], 0, patience_ms, done, lambda: None))
+        self.waiters.wait(client, Wish([b"BLPOP", b"q", b"0"], 0, patience_ms, done, lambda: self.blocked.append(client)))
 
     def settle(self, result=1, error=None) -> str:
         """Answer the oldest order."""
@@ -124,6 +125,45 @@ def test_a_client_is_not_kept_waiting_because_nobody_leads(node: Node) -> None:
     assert node.got == {1: [(b"*-1\r\n", b"_\r\n")]}
     node.wait(1)  # at another place: what it gets at the first one goes back
     assert [text for text, _ in node.orders] == ["LEAVE n1/a 1 0", "ASK n1/a 2 1 0 | BLPOP q 0"]
+
+
+@pytest.mark.parametrize("outcomes", [[], [NOBODY_KNOWS], [NOBODY_KNOWS, NOBODY], [NOBODY_KNOWS, None]])
+def test_patience_ends_whatever_became_of_the_question(node: Node, outcomes: list) -> None:
+    node.wait(1, 1000)
+    for error in outcomes:
+        node.settle(None, error)
+        node.run(0.25)
+    assert bool(node.blocked) == bool(outcomes)
+    node.run(106.0 - node.now)
+    assert node.got == {1: [(b"*-1\r\n", b"_\r\n")]}
+
+
+@pytest.mark.parametrize("first", [None, NOBODY_KNOWS])
+def test_what_may_be_in_the_log_is_not_refused_in_an_election(node: Node, first) -> None:
+    node.wait(1)
+    node.waiters.step(1)
+    node.settle(None, first)
+    node.settle(None, NOBODY)
+    node.waiters.answered(1, 1, ANSWER)
+    assert node.got == {1: [ANSWER]}
+
+
+def test_a_connection_hears_again_that_it_waits(node: Node) -> None:
+    """One that has ended then orders its answer, and that order may be lost with a leader."""
+    node.wait(1)
+    node.settle()
+    node.waiters.step(1)
+    node.settle()
+    assert node.blocked == [1, 1]
+
+
+def test_what_a_client_got_before_it_hung_up_does_not_go_back(node: Node) -> None:
+    node.wait(1)
+    node.waiters.answered(1, 1, ANSWER)
+    node.waiters.leave(1)
+    node.waiters.answered(1, 1, ANSWER)  # from the leader, and from the log
+    node.settle()
+    assert [text for text, _ in node.orders] == ["LEAVE n1/a 1 1"]
 
 
 def test_the_state_forgets_who_does_something_else(node: Node) -> None:

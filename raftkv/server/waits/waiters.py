@@ -44,7 +44,7 @@ class Wish:
     done: Done
     """Called once, unless the client leaves."""
     waits: Callable[[], None]
-    """Called when there was nothing for it."""
+    """Called whenever it was asked for, may be in the log, and has no answer yet."""
     run: Run | None = None
     """The request of a session that it is."""
     until: float = math.inf
@@ -107,6 +107,7 @@ class Waiters:
         place.wish, place.is_ordered = wish, False
         if wish.patience_ms:
             wish.until = self._monotonic() + wish.patience_ms / 1000
+            self._later(wish.patience_ms / 1000, partial(self._time_is_over, place, wish))
         self._ask(place)
 
     def leave(self, client: int) -> None:
@@ -131,6 +132,7 @@ class Waiters:
     def _give_up(self, place: Place) -> None:
         del self._places[place.number]
         place.wish, place.is_left = None, True
+        self._leaving[place.number] = place.got
         if not place.is_asking:  # else it would be forgotten before it is known
             self._forget(place.number, place.got)
 
@@ -165,25 +167,27 @@ class Waiters:
         place.is_asking = False
         if place.is_left:
             self._forget(place.number, place.got)
-        elif place.asks_again or place.wish is not wish:
+        elif place.wish is not wish:
             self._ask(place)
-        elif error is None:
-            if not place.is_ordered:
-                place.is_ordered = True
-                self._settle(place, wish)
-        elif error.definite and not place.is_ordered:
-            self._end(place, None, error)
         else:
+            self._go_on(place, wish, error)
+
+    def _go_on(self, place: Place, wish: Wish, error: RaftKVError | None) -> None:
+        """A refusal is the client's only if every question for its wish was refused."""
+        if error is None or not error.definite:
             place.is_ordered = True
+            wish.waits()
+        if place.asks_again:
+            self._ask(place)
+        elif not place.is_ordered:
+            self._end(place, None, error)
+        elif error is not None:
             self._later(ASK_AGAIN_S, lambda: self._ask(place) if place.wish is wish else None)
 
-    def _settle(self, place: Place, wish: Wish) -> None:
-        """It waits, or its answer is on the way."""
-        wish.waits()
-        if wish.patience_ms:
-            left_s = max(0.0, wish.until - self._monotonic())
-            self._later(left_s, lambda: self._let_pass() if place.wish is wish else None)
-            self._later(left_s + self._request_s, partial(self._lose_patience, place, wish))
+    def _time_is_over(self, place: Place, wish: Wish) -> None:
+        if place.wish is wish:
+            self._let_pass()
+            self._later(wish.until + self._request_s - self._monotonic(), partial(self._lose_patience, place, wish))
 
     def _lose_patience(self, place: Place, wish: Wish) -> None:
         """Its time is over, and nobody leads who could say so. Should it have got something, that goes back."""
