@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import msgspec
 import pytest
 
@@ -10,7 +12,7 @@ from raftkv.machine.batch import PLAIN, Group, commands_in, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.waiting import asking
 from raftkv.protocol.encoder import encode_commands
-from raftkv.server.waits import WAITS_MARK, Teller, Waiters, Wish
+from raftkv.server.waits import WAITS_MARK, Teller, Waiters, WaitingClients, Wish
 from raftkv.server.waits.teller import ANSWER_BYTES_MAX, Message
 
 ANSWER = (b"*2\r\n$1\r\nq\r\n$1\r\na\r\n",) * 2
@@ -52,7 +54,9 @@ class Node:
                 self.got.setdefault(client, []).append(answer or error)
             return is_there
 
-        self.waiters.wait(client, Wish([b"BLPOP", b"q", b"0"], 0, patience_ms, done, lambda: self.blocked.append(client)))
+        self.waiters.wait(
+            client, Wish([b"BLPOP", b"q", b"0"], 0, patience_ms, done, lambda: self.blocked.append(client))
+        )
 
     def settle(self, result=1, error=None) -> str:
         """Answer the oldest order."""
@@ -183,7 +187,7 @@ class Leader:
     """A state machine, and the leadership of its node n1."""
 
     term = 3
-    leads = True
+    leads = has_caught_up = True
 
     def __init__(self) -> None:
         self.machine = StateMachine()
@@ -344,6 +348,36 @@ def test_of_a_node_that_was_never_met_only_what_nobody_told_goes_back(
     leader.do("RPUSH q a")
     leader.step()
     assert leader.elements() == left
+
+
+def test_a_new_leader_takes_nothing_back_that_it_has_yet_to_apply(leader: Leader) -> None:
+    leader.began, leader.has_caught_up = 5, False
+    leader.teller._heard_since.clear()
+    leader.standings[b"n2/b"] = "over"
+    leader.teller.step()
+    leader.do("RPUSH q a")  # the last leader has told it
+    leader.has_caught_up = True
+    assert leader.step() == ["OVER n2/b 5"]
+    assert leader.elements() == []
+
+
+def test_old_hearsay_does_not_replace_what_a_node_has_said_since(leader: Leader) -> None:
+    leader.do("RPUSH q a b")
+    leader.apply(asking(b"n2/b", 1, 2, 0, 0, [b"BLPOP", b"q", b"0"]))
+    for said in (Message(b"n2/b", given=[(1, 2, 6)]), Message(b"n2/b", given=[(1, 1, 5)], is_hearsay=True)):
+        leader.teller.on_message(WAITS_MARK + msgspec.msgpack.encode(said))
+    leader.standings[b"n2/b"] = "over"
+    leader.step()
+    assert leader.elements() == []
+
+
+@pytest.mark.parametrize("both_ways", [False, True])
+def test_a_node_is_met_only_when_its_greeting_can_arrive(both_ways: bool) -> None:
+    service = mock.Mock()
+    service._raft.links.info = {"n2": mock.Mock(boot_id="b")}
+    service._raft.links.both_ways.return_value = both_ways
+    WaitingClients.on_link(service, "n2", True)
+    assert service.teller.met.called is both_ways
 
 
 def test_answers_of_another_term_are_not_told(leader: Leader) -> None:

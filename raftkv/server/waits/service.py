@@ -59,7 +59,8 @@ class WaitingClients:
         """What was on a link that broke is lost."""
         info = self._raft.links.info.get(peer)
         if up and info is not None:
-            self.teller.met(home_of(peer, info.boot_id))
+            if self._raft.links.both_ways(peer):  # else its silence would mean that it has given nothing
+                self.teller.met(home_of(peer, info.boot_id))
             self.teller.greet(peer)
         if peer == self._raft.leader_id:
             self.waiters.ask_all()
@@ -72,6 +73,10 @@ class WaitingClients:
     @property
     def leads(self) -> bool:
         return self._raft.is_leader
+
+    @property
+    def has_caught_up(self) -> bool:
+        return self.is_own(self._raft.replica.core.applied)
 
     def is_own(self, index: int) -> bool:
         core = self._raft.replica.core

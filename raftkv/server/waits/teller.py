@@ -3,7 +3,8 @@
 A client may be gone by the time at which there is something for it: with its connection, or with its whole node. Then the
 element has to go back, but not if the client has got it. **So whoever gives an element says so to all members first**, in the
 same moment. What a process has sent arrives, also when it ends: of a node that has ended is therefore known what it has
-given. A node that is only silent may go on giving what it was told, and nothing else.
+given. A node that is only silent may go on giving what it was told, and nothing else. If all who have heard a node
+have ended too, what it may have been told counts as given.
 
 The leader tells answers of its own term. A home that may have missed one asks again, and takes it from the log.
 """
@@ -71,6 +72,11 @@ class Office(Protocol):
 
     @property
     def leads(self) -> bool: ...
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether all entries of earlier terms are applied."""
+        ...
 
     def is_own(self, index: int) -> bool:
         """Whether an entry was made in this term."""
@@ -210,7 +216,8 @@ class Teller:
             raise ProtocolError(msg) from error
         if message.given:
             known = self._given.setdefault(message.home, {})
-            known.update({client: (turn, index) for client, turn, index in message.given})
+            for client, turn, index in message.given:  # hearsay may be older than what is known
+                known[client] = max((turn, index), known.get(client, (0, 0)))
         if message.is_hearsay:
             self._heard_since.setdefault(message.home, message.before)
         elif message.before:
@@ -243,7 +250,7 @@ class Teller:
             return
         for home in [home for home in places if home not in self._burying]:
             standing = self._office.standing(home)
-            if standing == "over":
+            if standing == "over" and self._office.has_caught_up:  # else given answers would pass for new ones
                 since = self._heard_since.get(home, self._machine.index if self._began is None else self._began)
                 given = [(client, turn) for client, (turn, _) in self._given.get(home, {}).items()]
                 self._bury(home, over(home, since, given))
