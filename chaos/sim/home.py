@@ -1,4 +1,4 @@
-"""What a server puts around a replica for clients that wait for elements: the production code on simulated links."""
+"""What a server puts around a replica for clients that wait for elements or messages: the production code."""
 
 from __future__ import annotations
 
@@ -6,37 +6,38 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from chaos.sim.network import Network
 from chaos.sim.node import Node
 from raftkv.consensus.messages import Application, Message
 from raftkv.errors import NoLeaderError, RaftKVError, UnknownOutcomeError
-from raftkv.machine.batch import Group, encode_group, header
+from raftkv.machine.batch import Group, commands_in, encode_group, header
+from raftkv.machine.waiting import OVER
 from raftkv.replicator import Applied
+from raftkv.server.pubsub import CHANNELS_MARK, Others, PubSub
 from raftkv.server.waits import Standing, Teller, Waiters
 from raftkv.server.writes import tick_group
 
 FORWARD_S: Final = 0.001
 """From a node to its leader, and back."""
+RETRY_S: Final = 0.02
 STEP_S: Final = 0.1
 
 
 class Home:
-    """Of one life of a node. Implements :class:`raftkv.server.waits.teller.Office`."""
+    """Of one life of a node. Implements :class:`raftkv.server.waits.teller.Office`, and the links of channels."""
 
-    def __init__(
-        self, member: Node, reaches: Callable[[str, str], bool], has_all_of: Callable[[str], bool],
-        send: Callable[[str, Message], bool],
-    ) -> None:  # fmt: skip
-        """``reaches`` says whether what one node sends can arrive at another now, ``has_all_of`` whether nothing that a node
-        has sent here is still on its way.
-        """
+    def __init__(self, member: Node, network: Network, send: Callable[[str, Message], bool]) -> None:
         self._member = member
-        self._reaches = reaches
-        self._has_all_of = has_all_of
+        self._life = member.incarnation
+        self._network = network
         self._send = send
-        name = f"{member.id}/{member.incarnation}".encode()
+        self._inbound: dict[str, int] = {}
+        """The epoch of the connection that each node has made to this one."""
+        self.pubsub = PubSub(Others(self, lambda: self._inbound, member.later))
+        member.machine.publish = self.pubsub.published_here
         tick = partial(self._order, tick_group(), _forget)
         self.waiters = Waiters(
-            name, self._order, tick, member.later, member.monotonic, request_s=member.timing.request_s
+            _home_of(member), self._order, tick, member.later, member.monotonic, request_s=member.timing.request_s
         )
         self.teller = member.machine.waiting.listener = Teller(
             self.waiters, member.machine, self, self._propose, lambda work: member.later(0.0, work)
@@ -51,9 +52,40 @@ class Home:
         self.waiters.step(self.term)
         self.teller.step()
 
+    @property
+    def lives(self) -> bool:
+        return self._member.up and self._member.incarnation == self._life
+
+    # ------------------------------------------------------------ as a server's links
+    def accept(self, peer: str) -> None:
+        """A connection from a node takes the place of its last one."""
+        if self._inbound.pop(peer, None) is not None:
+            self.on_link(peer, up=False)
+        self._inbound[peer] = self._network.links[peer, self._member.id].epoch
+        self.on_link(peer, up=True)
+
+    def on_message(self, peer: str, epoch: int, data: bytes) -> None:
+        if epoch != self._inbound.get(peer):
+            return
+        if data.startswith(CHANNELS_MARK):
+            self.pubsub.others.on_message(peer, data)
+        else:
+            self.teller.on_message(data)
+
+    def speaks(self, peer: str, _what: str) -> bool:
+        return peer in self._inbound and self._network.links[self._member.id, peer].up
+
+    def send_application(self, peer: str, data: bytes) -> bool:
+        return self.send(peer, data)
+
     def on_link(self, peer: str, *, up: bool) -> None:
-        """The connection to a node came or went."""
+        """A connection to a node, or from it, came or went."""
+        self.pubsub.others.on_link(peer, up)
         if up:
+            if self._network.links[peer, self._member.id].up and self.speaks(peer, ""):
+                home = _home_of(self._member.others[peer])
+                self._member.met[home] = self._life
+                self.teller.met(home)
             self.teller.greet(peer)
         if peer == self._member.replica.leader_id:
             self.waiters.ask_all()
@@ -71,32 +103,39 @@ class Home:
         if leader is not None and leader.up and self._meets(leader):
             member.scheduler.after(FORWARD_S, self._arrive, leader, group, until, done)
         elif member.monotonic() < until:
-            member.later(2 * FORWARD_S, self._ask, group, until, done)
+            member.later(RETRY_S, self._ask, group, until, done)
         else:
             done(None, NoLeaderError("no leader was found in time"))
 
     def _arrive(self, leader: Node, group: bytes, until: float, done: Applied) -> None:
         if leader.up:
             leader.propose(group, partial(self._answered, leader, group, until, done))
-        else:
+        elif self.lives:
             self._member.later(FORWARD_S, done, None, UnknownOutcomeError("the link broke"))
 
     def _answered(
         self, leader: Node, group: bytes, until: float, done: Applied, result: Any, error: RaftKVError | None
     ) -> None:
+        if not self.lives:
+            return
         if not self._meets(leader):
             self._member.later(FORWARD_S, done, None, UnknownOutcomeError("the link broke"))
-        elif error is not None and error.definite:
-            self._member.later(FORWARD_S, self._ask, group, until, done)
+        elif error is not None and error.definite and self._member.monotonic() < until:
+            self._member.later(RETRY_S, self._ask, group, until, done)
         else:
             self._member.later(FORWARD_S, done, result, error)
 
     def _meets(self, other: Node) -> bool:
         me = self._member.id
-        return other.id == me or (self._reaches(me, other.id) and self._reaches(other.id, me))
+        return other.id == me or (self._network.reaches(me, other.id) and self._network.reaches(other.id, me))
 
     def _propose(self, group: Group, done: Applied) -> None:
         member = self._member
+        name, home, *_ = commands_in(group)[0]
+        if name == OVER and not any(
+            one.met.get(home) == one.incarnation and self._meets(one) for one in member.others.values()
+        ):
+            member.unwitnessed += [one.answer[0] for one in member.machine.waiting.homes[home].values() if one.answer]
         entry = header(member.machine.stamp_ms) + encode_group(group)
         member.later(0.0, member.replica.propose, entry, done)
 
@@ -109,6 +148,10 @@ class Home:
     def leads(self) -> bool:
         return self._member.replica.core.is_leader
 
+    @property
+    def has_caught_up(self) -> bool:
+        return self.is_own(self._member.replica.core.applied)
+
     def is_own(self, index: int) -> bool:
         return self._member.log.term_at(index) == self.term
 
@@ -117,11 +160,13 @@ class Home:
         node, _, life = home.decode().rpartition("/")
         other = member.others[node]
         lives = other.up and str(other.incarnation) == life
-        if other is member or (self._meets(other) and self._has_all_of(node)):
-            if lives and other is not member and not member.replica.replication.is_alive(node):
-                return "silent"
+        if other is member:
             return "there" if lives else "over"
-        return "silent"
+        if not self._meets(other):
+            return "silent"
+        if lives:
+            return "there" if member.replica.replication.is_alive(node) else "silent"
+        return "over" if self._network.is_quiet(member.id, node) else "silent"
 
     def send(self, node: str, data: bytes) -> bool:
         return self._send(node, Application(data))
@@ -129,6 +174,10 @@ class Home:
     def send_all(self, data: bytes) -> None:
         for node in self._member.replica.core.others:
             self.send(node, data)
+
+
+def _home_of(member: Node) -> bytes:
+    return f"{member.id}/{member.incarnation}".encode()
 
 
 def _forget(_result: object, _error: RaftKVError | None) -> None:

@@ -2,16 +2,18 @@
 
 *Pushers* put numbered elements into a list, *takers* wait for them with BLPOP and BRPOP at any node. A taker hangs up now
 and then, and goes elsewhere when its node ends. In the end each element that was acknowledged was given to one taker, or is
-still there; and nothing is there while somebody waits.
+still there; and nothing is there while somebody waits. No timeout ends early, or later than a request may take.
+Some pushes are scripts that push a decoy first and take it back: nobody is served in between.
 
 Caveat: who gives an element says so in the same moment. If nobody can hear that, and the node ends before it is heard, the
-element is given again.
+element is given again. And if all who could hear a node end with it, nobody knows whether it has given what was on its way:
+that does not go back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 from chaos.sim.checks import Violation
@@ -24,10 +26,19 @@ from raftkv.machine.batch import PLAIN, Group, encode_group
 from raftkv.server.waits import Answer, Wish
 
 KEY: Final = b"jobs"
-PATIENCE_MS: Final = (0, 0, 5, 300)
+PATIENCE_MS: Final = (0, 0, 5, 100, 300)
 LOOK_S: Final = 0.05
 """A taker notices so soon that its node has ended."""
-HANG_UP: Final = 0.1
+HANG_UP: Final = (0.0, 0.0, 0.2)
+"""How likely it hangs up at each look and after each answer; one of these for a command."""
+SLACK_S: Final = 0.1
+"""Of timeouts."""
+CALM_S: Final = 2.0
+"""So long after the storm a timeout does not wait for a leader any more."""
+PUSHES: Final = (
+    (b"RPUSH",),
+    (b"EVAL", b"redis.call('RPUSH', KEYS[1], 'decoy') return redis.call('LSET', KEYS[1], -1, ARGV[1])", b"1"),
+)
 TAKERS_PER_PUSHER: Final = 2
 
 
@@ -50,10 +61,11 @@ class Given:
 class Jobs:
     """All elements."""
 
+    takers: int
     pushed: dict[bytes, bool] = field(default_factory=dict)
     """Whether each is acknowledged."""
     given: dict[bytes, Given] = field(default_factory=dict)
-    takers: int = 0
+    connections: int = 0
 
     def give(self, element: bytes, given: Given) -> None:
         before = self.given.get(element)
@@ -69,12 +81,16 @@ class Jobs:
         found: Any = member.look([b"LRANGE", KEY, b"0", b"-1"], member.machine.stamp_ms)
         if found and len(member.machine.waiting):
             raise Violation("not given", f"{found[:3]} are there, and {len(member.machine.waiting)} clients wait")
+        if self.takers != len(member.machine.waiting):
+            raise Violation("forgotten", f"{self.takers} clients wait, the state knows {len(member.machine.waiting)}")
         for element in found:
             if element in self.given and not self.given[element].may_be_given_again():
                 raise Violation(
                     "given twice", f"{element.decode()} was given to {self.given[element].taker}, and is there"
                 )
-        lost = [one for one, is_sure in self.pushed.items() if is_sure and one not in self.given and one not in found]
+        excused = {word for one in member.others.values() for answer in one.unwitnessed for word in answer.split()}
+        known = {*self.given, *found, *excused}
+        lost = [one for one, is_sure in self.pushed.items() if is_sure and one not in known]
         if lost:
             raise Violation(
                 "lost element", f"{[one.decode() for one in lost[:5]]} were acknowledged and given to nobody"
@@ -114,7 +130,7 @@ class Pusher(Asking):
                 self.world.history.last_acknowledged_s = self.world.scheduler.now
             self.pause(self.world.profile.think_s)
 
-        leader.propose(encode_group(Group(PLAIN, 0, 1, resp(b"RPUSH", KEY, element))), answered)
+        leader.propose(encode_group(Group(PLAIN, 0, 1, resp(*self.rng.choice(PUSHES), KEY, element))), answered)
 
     def _try_again(self, element: bytes) -> None:
         if not self.world.draining:
@@ -129,53 +145,66 @@ class Taker(Asking):
         self.jobs = jobs
         self._seat: tuple[Member, int, int] | None = None
         """Where it is connected: a node, in which life, and its number there."""
-        self._asked = 0
+        self._wish: Wish | None = None
+        self._since = self._hang_up = 0.0
 
     def next(self) -> None:
-        if self._seat is None:
+        self.busy = True
+        if self._seat is None or self._seat[0].incarnation != self._seat[1]:
             member = self.member()
             if member is None:
                 self.world.scheduler.after(0.02, self.next)
                 return
-            self.jobs.takers += 1
-            self._seat = (member, member.incarnation, self.jobs.takers)
+            self.jobs.connections += 1
+            self._seat = (member, member.incarnation, self.jobs.connections)
         member, life, number = self._seat
-        self._asked += 1
-        asked = self._asked
+        self._since, self._hang_up = self.world.scheduler.now, self.rng.choice(HANG_UP)
         patience_ms = 0 if self.world.draining else self.rng.choice(PATIENCE_MS)
         argv = [self.rng.choice((b"BLPOP", b"BRPOP")), KEY, b"%g" % (patience_ms / 1000)]
-        wish = Wish(argv, 0, patience_ms, self._done(member, life, asked), _nothing)
+        self._wish = wish = Wish(argv, 0, patience_ms, partial(self._done, member, life, patience_ms), _nothing)
         member.call(member.home.waiters.wait, number, wish)
-        self.world.scheduler.after(LOOK_S, self._look, asked)
+        self.world.scheduler.after(LOOK_S, self._look, wish)
 
-    def _done(self, member: Member, life: int, asked: int) -> Callable[[Answer | None, RaftKVError | None], bool]:
-        def done(answer: Answer | None, _error: RaftKVError | None) -> bool:
-            if answer is not None and answer[0].startswith(b"*2"):
-                heard = all(
-                    self.world.network.reaches(member.id, other) for other in self.world.ids if other != member.id
-                )
-                element = answer[0].split(b"\r\n")[4]
-                self.jobs.give(element, Given(self.name, member, life, heard))
-            if asked == self._asked:
-                self._asked += 1
-                self.world.scheduler.after(0.04 * self.rng.random(), self.next)
-            return True
+    def _done(
+        self, member: Member, life: int, patience_ms: int, answer: Answer | None, _error: RaftKVError | None
+    ) -> bool:
+        world = self.world
+        if answer is not None and answer[0].startswith(b"*2"):
+            heard = all(world.network.reaches(member.id, other) for other in world.ids if other != member.id)
+            self.jobs.give(answer[0].split(b"\r\n")[4], Given(self.name, member, life, heard))
+        elif answer is not None:
+            waited_s = world.scheduler.now - self._since
+            if not patience_ms or (waited_s < patience_ms / 1000 - SLACK_S and world.dated_s < self._since):
+                raise Violation("early timeout", f"{self.name} at {member.id}: {patience_ms} ms in {waited_s:.3f} s")
+        self._wish, self.busy = None, True
+        if self.rng.random() < self._hang_up:
+            world.scheduler.after(0.0, self._leave)
+        else:
+            world.scheduler.after(0.04 * self.rng.random(), self.next)
+        return True
 
-        return done
-
-    def _look(self, asked: int) -> None:
+    def _look(self, wish: Wish) -> None:
         """Whether its node is still there, and worth waiting at."""
-        if asked != self._asked or self._seat is None:
+        world, now = self.world, self.world.scheduler.now
+        if wish is not self._wish or self._seat is None:
             return
+        member, life, _ = self._seat
+        if member.incarnation != life or (not world.draining and self.rng.random() < self._hang_up):
+            self._leave()
+            return
+        late_s = now - self._since - wish.patience_ms / 1000
+        is_calm = self._since > world.healed_s + CALM_S
+        if wish.patience_ms and late_s > SLACK_S + (0.0 if is_calm else world.timing.request_s):
+            raise Violation("late timeout", f"{self.name} at {member.id} waits {late_s:.3f} s after its time")
+        self.busy = bool(wish.patience_ms)
+        world.scheduler.after(LOOK_S, self._look, wish)
+
+    def _leave(self) -> None:
+        assert self._seat is not None
         member, life, number = self._seat
-        is_there = member.up and member.incarnation == life
-        if is_there and (self.world.draining or self.rng.random() > HANG_UP):
-            self.world.scheduler.after(LOOK_S, self._look, asked)
-            return
-        if is_there:
+        if member.incarnation == life:
             member.call(member.home.waiters.leave, number)
-        self._seat = None
-        self._asked += 1
+        self._seat = self._wish = None
         self.next()
 
 
@@ -185,6 +214,6 @@ def _nothing() -> None:
 
 def jobs_of(world: Scene, pushers: int) -> tuple[Jobs, list[Asking]]:
     """So many pushers, and takers for each."""
-    jobs = Jobs()
+    jobs = Jobs(TAKERS_PER_PUSHER * pushers)
     found: list[Asking] = [Pusher(world, f"pusher-{number}", jobs) for number in range(pushers)]
-    return jobs, found + [Taker(world, f"taker-{number}", jobs) for number in range(TAKERS_PER_PUSHER * pushers)]
+    return jobs, found + [Taker(world, f"taker-{number}", jobs) for number in range(jobs.takers)]

@@ -131,7 +131,9 @@ class Member:
         self.log: TimedLog
         self.serving: Serving
         self.home: Home
-        """Only where clients wait for elements."""
+        """Only where clients wait for elements or messages."""
+        self.met: dict[bytes, int] = {}
+        self.unwitnessed: list[bytes] = []
         self.waiting: dict[int, Done] = {}
         self._linked_for: tuple[str, ...] = ()
         self._asked = 0
@@ -280,8 +282,8 @@ class Member:
         self._linked_for = known if known or not directory.repairs else tuple(world.members)
         if self.registers:
             self.replica.membership.on_change = self._on_configuration
-        if profile.waiting:
-            self.home = Home(self, world.network.reaches, partial(world.network.is_quiet, self.id), self.send)
+        if profile.has_homes:
+            self.home = Home(self, world.network, self.send)
             self.home.start()
         self.replica.tick()
         world.checks.booted(self)
@@ -446,7 +448,7 @@ class Member:
             return
         world.trace.message(self.scheduler.now, link.source, self.id, message)
         if type(message) is Application:
-            self.call(self.home.teller.on_message, message.data)
+            self.call(self.home.on_message, link.source, epoch, message.data)
             return
         self.call(self.replica.receive, link.source, message)
         if self.replica.core.wants_tick:
@@ -497,10 +499,10 @@ class Member:
         """The connection on which this node sends to ``peer`` came or went."""
         replication = self.replica.replication
         self.call(replication.link_up if up else replication.link_down, peer)
-        if self.profile.waiting:
+        if self.profile.has_homes:
             self.call(partial(self.home.on_link, peer, up=up))
             if up:
-                self.others[peer].home.teller.met(self.home.waiters.home)
+                self.others[peer].call(self.others[peer].home.accept, self.id)
         self.schedule_tick()
 
     # -- the wire

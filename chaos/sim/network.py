@@ -39,6 +39,8 @@ class Link:
     up: bool = False
     dead: bool = False
     """Half open: the sender does not know yet."""
+    whole_since: float = 0.0
+    """When it was last made, or healed."""
     slow: float = 1.0
     epoch: int = 0
     lost_before: int = 0
@@ -168,6 +170,7 @@ class Network:
             link.redial_s = min(2 * link.redial_s, REDIAL_MAX_S)
             return
         link.up, link.dead, link.redial_s = True, False, REDIAL_MIN_S
+        link.whole_since = self._scheduler.now
         # Nothing waits for what is still under way on the connection before.
         link.bulk_until = link.last_arrival = link.last_urgent_arrival = 0.0
         source.link(link.target, up=True)
@@ -220,6 +223,11 @@ class Network:
         link = self.links[source, target]
         return (source, target) not in self.cuts and (not self._members[target].up or (link.up and not link.dead))
 
+    def was_whole(self, one: str, other: str, since: float) -> bool:
+        """Whether two nodes have reached each other all the time."""
+        ways = () if one == other else ((one, other), (other, one))
+        return all(self.links[way].up and self.reaches(*way) and self.links[way].whole_since < since for way in ways)
+
     def is_quiet(self, target: str, source: str) -> bool:
         """Whether nothing that ``source`` has sent to ``target`` is still on its way."""
         return self._scheduler.now > self.links[source, target].last_arrival
@@ -242,6 +250,7 @@ class Network:
         if self.cuts.pop((source, target), 0) == 0:
             return
         link = self.links[source, target]
+        link.whole_since = self._scheduler.now
         held, link.held = link.held, []
         for message in held:
             self._transmit(link, message)

@@ -32,6 +32,10 @@ class Node(Protocol):
     wiped: bool
     snapshots: int
     """How many it has written."""
+    met: dict[bytes, int]
+    """Lives of other nodes that it has had links with, and in which of its own last."""
+    unwitnessed: list[bytes]
+    """Answers for clients of a node that it has declared over when nobody was left who had heard that one."""
     rng: Random
     profile: Profile
     timing: Timing

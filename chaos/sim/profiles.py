@@ -59,6 +59,8 @@ class Profile:
     """Keys that expire, each with a client that writes it and two that read."""
     waiting: int = 0
     """Clients that push elements, each with some that wait for them."""
+    publishers: int = 0
+    """Clients that publish, each with some that subscribe."""
     think_s: float = 0.1
     value_bytes: int = 24
     scripts: bool = False
@@ -80,6 +82,11 @@ class Profile:
     """After the last request, all nodes must be equal within so long."""
     steady_leader: bool = False
     """None of the faults may cost the leader its office."""
+
+    @property
+    def has_homes(self) -> bool:
+        """Whether nodes talk of their clients (:mod:`chaos.sim.home`). That relies on TCP: nothing is lost or overtaken."""
+        return bool(self.waiting or self.publishers)
 
 
 _NETWORK: Final = {"partition": 3, "isolate_leader": 2, "one_way": 3, "break": 3, "half_open": 2, "slow_link": 1}
@@ -116,7 +123,8 @@ _ALL: Final = (
     Profile("lease", "leases of leaders that are cut off, on clocks that differ by as much as is allowed", {"deaf_transfer": 3, "slow_leader": 4, "forgetful_voter": 3, "isolate_leader": 1, "pause": 2, "kill": 1}, 1.2, think_s=0.03, clients=32, clock_rate=0.05, read_lease=True, election_s=(0.8, 0.84), request_s=0.2, trust=0.4, hot=0.7),
     Profile("relaxed", "bounded, local and token reads on nodes that are cut off, stopped or behind", {"isolate_follower": 3, "isolate_leader": 2, "partition": 2, "slow_link": 2, "pause": 3, "kill": 2, "transfer": 1}, 0.6, think_s=0.012, clients=12, relaxed=0.8, hot=0.4, clock_rate=0.05),
     Profile("expiry", "keys that expire and are kept in the last moment, while leaders with other dates come and go", {"transfer": 6, "isolate_leader": 2, "kill_leader": 1, "isolate_follower": 1, "slow_link": 1}, 0.5, expiring=4, skew_ms=3000, clients=2),
-    Profile("waiting", "clients that wait for elements, at nodes that are cut off, killed and lead no more", {"kill": 3, "kill_leader": 3, "isolate_leader": 2, "isolate_follower": 2, "partition": 1, "transfer": 3, "power": 1, "break": 2}, 0.7, waiting=2, clients=1, snapshot_entries=60, think_s=0.04),
+    Profile("waiting", "clients that wait for elements, at nodes that are cut off, killed and lead no more", {"kill": 3, "kill_leader": 3, "isolate_leader": 2, "isolate_follower": 2, "partition": 1, "transfer": 3, "power": 1, "power_all": 1, "break": 5, "one_way": 2, "half_open": 2}, 0.5, latency_s=0.004, retain_bytes=0, waiting=2, clients=1, snapshot_entries=60, think_s=0.1, request_s=1.0),
+    Profile("channels", "publishers and subscribers, at nodes that are cut off, killed and lead no more", {"kill": 2, "kill_leader": 2, "isolate_leader": 2, "partition": 1, "one_way": 1, "half_open": 1, "transfer": 3, "break": 4}, 0.7, publishers=2, clients=1, snapshot_entries=30, retain_bytes=0, think_s=0.15),
     Profile("rot", "damaged and removed snapshots and logs, beside kills and partitions", {"rot": 4, "rot_log": 3, "lose_log": 2, "kill": 2, "partition": 1, "kill_leader": 1, "power_at_operation": 1}, snapshot_entries=15, retain_bytes=0, drain_s=20.0, think_s=0.04),
     Profile("decay", "damaged and removed logs, while members change and leaders come and go", {"rot_log": 4, "lose_log": 2, "rot": 1, "join": 2, "remove": 1, "isolate_leader": 2, "transfer": 2, "kill_leader": 1, "power_at_operation": 2, "break": 1}, 0.7, reserve=2, drain_s=20.0, snapshot_entries=60, cache_bytes=256, think_s=0.03),
     Profile("members", "nodes added, promoted, removed, the leader too, with other faults", _MEMBERS | {"kill": 2, "partition": 2, "isolate_leader": 1, "transfer": 2, "break": 1}, 0.6, reserve=3, drain_s=20.0, think_s=0.05),

@@ -54,6 +54,7 @@ class Scene:
         self.time_is_known = True
         """To whoever led last."""
         self.storming = False
+        self.healed_s = float("inf")
         self.draining = False
         self.trace = Trace()
 

@@ -73,7 +73,8 @@ class Serving:
         due_ms = member.machine.next_expiry_ms
         if not member.replica.core.is_leader:
             # A server also asks once after its start; here only where it matters, and scripts show no such questions.
-            if due_ms is not None or (member.profile.expiring and not self.time.is_known):
+            matters = member.profile.expiring or member.profile.waiting
+            if due_ms is not None or (matters and not self.time.is_known):
                 self.time.follow(member.read_barrier)
         elif due_ms is not None and due_ms <= self.time.wall_ms() and not self._ticking:
             self._ticking = True

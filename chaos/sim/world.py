@@ -14,6 +14,7 @@ from typing import Any, Final
 from unittest import mock
 
 from chaos.sim import coverage
+from chaos.sim.channels import Channels
 from chaos.sim.checks import Violation
 from chaos.sim.clients import Client
 from chaos.sim.expiring import Asking, expiring_clients
@@ -92,7 +93,8 @@ class World(Scene):
             Client(self, number, KINDS[number % len(KINDS)]) for number in range(profile.clients)
         ]
         self.jobs, waiting = jobs_of(self, profile.waiting)
-        self.clients += expiring_clients(self, profile.expiring) + waiting
+        self.channels = Channels(self)
+        self.clients += expiring_clients(self, profile.expiring) + waiting + self.channels.clients()
         self.faults: Counter[str] = Counter()
         self.coverage: Counter[coverage.Cell] = Counter()
         self.fault_number = 0
@@ -122,7 +124,7 @@ class World(Scene):
         self.scheduler.after(0.0, self._storm)
         self.scheduler.run_until(self.scheduler.now + self.profile.storm_s)
         self._heal()
-        healed = self.scheduler.now
+        healed = self.healed_s = self.scheduler.now
         # Who waits for a disk that hung goes on when the sync that was begun has ended, and clients wait with it.
         calm = max(healed, *(member.busy_until for member in self.members.values() if member.up))
         while self.history.last_acknowledged_s <= healed:
@@ -210,6 +212,7 @@ class World(Scene):
         if leader is not None:
             judge(self.history, leader)
             self.jobs.judge(leader)
+            self.channels.judge()
 
     def _settled(self) -> bool:
         leader = self.leader()

@@ -114,7 +114,7 @@ class Others:
 
     def tell(self, counts: list[tuple[int, bytes, int]], heard: Callable[[], None] | None = None) -> None:
         """Tell of changes. ``heard`` is called when all who can be reached have heard of them; maybe at once."""
-        peers = {peer for peer in self._peers() if self._links.speaks(peer, CHANNELS)}
+        peers = [peer for peer in self._peers() if self._links.speaks(peer, CHANNELS)]
         number = 0
         if heard is not None and peers:
             self._number = number = self._number + 1
