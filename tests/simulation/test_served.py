@@ -1,0 +1,173 @@
+"""Waiting clients, subscriptions and scripts through changes of leader: each judge finds a bug that is planted for it.
+
+That the profiles `waiting` and `channels` pass without one is shown with all others, in test_simulation.py.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from typing import Any
+
+import pytest
+
+from chaos.sim.checks import Violation
+from chaos.sim.clients import resp
+from chaos.sim.expiring import Asking
+from chaos.sim.profiles import PROFILES
+from chaos.sim.world import Result, World, judged, simulate
+from raftkv.commands import script_runs
+from raftkv.commands.script_runs import ScriptRuns
+from raftkv.errors import RaftKVError
+from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.machine.waiting import Waiting
+from raftkv.scripting import SEED
+from raftkv.server.clients import LOCAL
+from raftkv.server.pubsub import Others, PubSub
+from raftkv.server.waits import Waiters
+
+BANK = b"""#!lua name=bank
+redis.register_function('move', function()
+  local shares, sum = {}, 0
+  for _ = 1, 4 do shares['account' .. math.random(9)] = redis.call('TIME')[2] % 97 + 1 end
+  for account, share in pairs(shares) do
+    redis.call('HINCRBY', 'accounts', account, share + sum)
+    sum = sum + share + sum
+  end
+  return redis.call('HINCRBY', 'accounts', redis.call('HRANDFIELD', 'accounts'), -sum)
+end)
+"""
+"""What each account gets depends on time, chance and the order of iteration; together they have nothing."""
+
+
+class Banker(Asking):
+    """Loads a function once, calls it at whoever leads, and adds up what any node has."""
+
+    answers = 0
+
+    def next(self) -> None:
+        leader, member = self.world.leader(), self.member()
+        if leader is None or member is None:
+            self.pause(0.02)
+            return
+        self.busy = True
+        words = (b"FCALL", b"move", b"0") if self.answers else (b"FUNCTION", b"LOAD", b"REPLACE", BANK)
+        member.read([b"HVALS", b"accounts"], self.add_up, LOCAL)
+        leader.propose(encode_group(Group(PLAIN, 0, 1, resp(*words))), self.done)
+
+    def done(self, result: Any, error: RaftKVError | None) -> None:
+        if error is None:
+            if isinstance(result[0], RaftKVError):
+                raise Violation("reply", str(result[0]))
+            self.answers += 1
+        self.pause(0.05)
+
+    def add_up(self, values: Any, error: RaftKVError | None) -> None:
+        if error is None and sum(map(int, values)):
+            raise Violation("half a script", f"the accounts have {values}")
+
+
+class Bank(World):
+    def __init__(self, seed: int, nodes: int, storm_s: float) -> None:
+        weather = replace(
+            PROFILES["scripts"], storm_s=storm_s, calm_s=0.5, clients=1, think_s=0.2, retain_bytes=0, scripts=False
+        )
+        super().__init__(seed, weather, nodes)
+        self.clients.append(Banker(self, "banker"))
+
+
+def bank(seed: int, nodes: int = 3, storm_s: float = 4.0) -> Result:
+    return judged(partial(Bank, seed, nodes, storm_s), 0)
+
+
+def test_functions_are_whole_and_the_same_everywhere():
+    results = [bank(seed) for seed in (4, 5)]
+    assert [one.violation for one in results] == ["", ""]
+    assert any(one.installed for one in results)
+    assert any(one.elections > 1 for one in results)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_functions_with_many_seeds(nodes):
+    for seed in range(1, 101):
+        assert not bank(seed, nodes, 10.0).violation, seed
+
+
+@pytest.mark.parametrize("call", [b"TIME", SEED], ids=["time", "chance"])
+def test_what_a_script_takes_from_its_own_node_is_found(monkeypatch, call):
+    own = count()
+    monkeypatch.setitem(script_runs._SPECIAL, call, lambda *_: next(own) if call == SEED else [0, next(own)])
+    assert bank(1).kind in {"digest", "halt"}
+
+
+# ---------------------------------------------------------------- bugs; each gets the method that it replaces
+def nothing(*_):
+    return None
+
+
+def twice(method, *args):
+    method(*args)
+    return method(*args)
+
+
+def backwards(flush, others):
+    for items in others._outbox.values():
+        items.reverse()
+    flush(others)
+
+
+def at_once(subscribe, *args, wait):
+    return subscribe(*args, wait=False)
+
+
+def no_farewell(tell, others, counts, heard=None):
+    tell(others, [one for one in counts if one[2]], heard)
+
+
+def got_nothing(forget, waiters, number, _got):
+    forget(waiters, number, 0)
+
+
+def hasty(pass_time, waiting, now_ms):
+    pass_time(waiting, now_ms + 250)
+
+
+def no_debit(call, runs, argv):
+    return 0 if argv[-1].startswith(b"-") else call(runs, argv)
+
+
+def serves_between(call, runs, argv):
+    for changed in list((runs._ctx.db.awaited or {}).values()):
+        changed.func.__self__.serve(runs._ctx)
+    return call(runs, argv)
+
+
+BUGS = (
+    ("waiting", Waiting, "_bring_back", nothing, "lost element"),
+    ("waiting", Waiters, "_forget", got_nothing, "given twice"),
+    ("waiting", Waiting, "_changed", nothing, "not given"),
+    ("waiting", Waiters, "ask_all", nothing, "forgotten"),
+    ("waiting", Waiting, "pass_time", hasty, "early timeout"),
+    ("waiting", Waiters, "_lose_patience", nothing, "late timeout"),
+    ("waiting", ScriptRuns, "_call", serves_between, "invented"),
+    ("channels", Others, "publish", twice, "message twice"),
+    ("channels", Others, "_flush", backwards, "message order"),
+    ("channels", Others, "on_link", nothing, "message lost"),
+    ("channels", PubSub, "subscribe", at_once, "message lost"),
+    ("channels", PubSub, "published_here", nothing, "message lost"),
+    ("channels", Others, "_confirmed", nothing, "no answer"),
+    ("channels", Others, "tell", no_farewell, "subscribers"),
+    ("bank", ScriptRuns, "_call", no_debit, "half a script"),
+)
+"""Where, in place of what, which bug, and what is said of it."""
+
+
+@pytest.mark.parametrize("case", BUGS, ids=lambda case: f"{case[2]}-{case[4]}")
+def test_a_planted_bug_is_found(monkeypatch, case):
+    profile, owner, name, bug, kind = case
+    method = getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *args, **named: bug(method, *args, **named))
+    run = bank if profile == "bank" else partial(simulate, profile=replace(PROFILES[profile], storm_s=3.0, calm_s=0.5))
+    assert any(run(seed).kind == kind for seed in range(1, 31))
