@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import msgspec
 import pytest
 
@@ -10,7 +12,7 @@ from raftkv.machine.batch import PLAIN, Group, commands_in, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.waiting import asking
 from raftkv.protocol.encoder import encode_commands
-from raftkv.server.waits import WAITS_MARK, Teller, Waiters, Wish
+from raftkv.server.waits import WAITS_MARK, Teller, Waiters, WaitingClients, Wish
 from raftkv.server.waits.teller import ANSWER_BYTES_MAX, Message
 
 ANSWER = (b"*2\r\n$1\r\nq\r\n$1\r\na\r\n",) * 2
@@ -28,6 +30,7 @@ class Node:
         self.ticks = 0
         self.waiters = Waiters(b"n1/a", self.order, self.tick, self.later, lambda: self.now, request_s=5.0)
         self.got: dict[int, list[object]] = {}
+        self.blocked: list[int] = []
 
     def order(self, group: Group, done) -> None:
         self.orders.append((b" | ".join(b" ".join(words) for words in commands_in(group)).decode(), done))
@@ -40,10 +43,10 @@ class Node:
 
     def run(self, seconds: float) -> None:
         self.now += seconds
-        due = [one for one in self.timers if one[0] <= self.now]
-        self.timers = [one for one in self.timers if one[0] > self.now]
-        for _, work in due:
-            work()
+        while due := [one for one in self.timers if one[0] <= self.now]:
+            self.timers = [one for one in self.timers if one[0] > self.now]
+            for _, work in due:
+                work()
 
     def wait(self, client: int, patience_ms: int = 0, *, is_there: bool = True) -> None:
         def done(answer, error) -> bool:
@@ -51,7 +54,9 @@ class Node:
                 self.got.setdefault(client, []).append(answer or error)
             return is_there
 
-        self.waiters.wait(client, Wish([b"BLPOP", b"q", b"0"], 0, patience_ms, done, lambda: None))
+        self.waiters.wait(
+            client, Wish([b"BLPOP", b"q", b"0"], 0, patience_ms, done, lambda: self.blocked.append(client))
+        )
 
     def settle(self, result=1, error=None) -> str:
         """Answer the oldest order."""
@@ -126,6 +131,45 @@ def test_a_client_is_not_kept_waiting_because_nobody_leads(node: Node) -> None:
     assert [text for text, _ in node.orders] == ["LEAVE n1/a 1 0", "ASK n1/a 2 1 0 | BLPOP q 0"]
 
 
+@pytest.mark.parametrize("outcomes", [[], [NOBODY_KNOWS], [NOBODY_KNOWS, NOBODY], [NOBODY_KNOWS, None]])
+def test_patience_ends_whatever_became_of_the_question(node: Node, outcomes: list) -> None:
+    node.wait(1, 1000)
+    for error in outcomes:
+        node.settle(None, error)
+        node.run(0.25)
+    assert bool(node.blocked) == bool(outcomes)
+    node.run(106.0 - node.now)
+    assert node.got == {1: [(b"*-1\r\n", b"_\r\n")]}
+
+
+@pytest.mark.parametrize("first", [None, NOBODY_KNOWS])
+def test_what_may_be_in_the_log_is_not_refused_in_an_election(node: Node, first) -> None:
+    node.wait(1)
+    node.waiters.step(1)
+    node.settle(None, first)
+    node.settle(None, NOBODY)
+    node.waiters.answered(1, 1, ANSWER)
+    assert node.got == {1: [ANSWER]}
+
+
+def test_a_connection_hears_again_that_it_waits(node: Node) -> None:
+    """One that has ended then orders its answer, and that order may be lost with a leader."""
+    node.wait(1)
+    node.settle()
+    node.waiters.step(1)
+    node.settle()
+    assert node.blocked == [1, 1]
+
+
+def test_what_a_client_got_before_it_hung_up_does_not_go_back(node: Node) -> None:
+    node.wait(1)
+    node.waiters.answered(1, 1, ANSWER)
+    node.waiters.leave(1)
+    node.waiters.answered(1, 1, ANSWER)  # from the leader, and from the log
+    node.settle()
+    assert [text for text, _ in node.orders] == ["LEAVE n1/a 1 1"]
+
+
 def test_the_state_forgets_who_does_something_else(node: Node) -> None:
     node.wait(1)
     node.wait(2)
@@ -143,7 +187,7 @@ class Leader:
     """A state machine, and the leadership of its node n1."""
 
     term = 3
-    leads = True
+    leads = has_caught_up = True
 
     def __init__(self) -> None:
         self.machine = StateMachine()
@@ -304,6 +348,36 @@ def test_of_a_node_that_was_never_met_only_what_nobody_told_goes_back(
     leader.do("RPUSH q a")
     leader.step()
     assert leader.elements() == left
+
+
+def test_a_new_leader_takes_nothing_back_that_it_has_yet_to_apply(leader: Leader) -> None:
+    leader.began, leader.has_caught_up = 5, False
+    leader.teller._heard_since.clear()
+    leader.standings[b"n2/b"] = "over"
+    leader.teller.step()
+    leader.do("RPUSH q a")  # the last leader has told it
+    leader.has_caught_up = True
+    assert leader.step() == ["OVER n2/b 5"]
+    assert leader.elements() == []
+
+
+def test_old_hearsay_does_not_replace_what_a_node_has_said_since(leader: Leader) -> None:
+    leader.do("RPUSH q a b")
+    leader.apply(asking(b"n2/b", 1, 2, 0, 0, [b"BLPOP", b"q", b"0"]))
+    for said in (Message(b"n2/b", given=[(1, 2, 6)]), Message(b"n2/b", given=[(1, 1, 5)], is_hearsay=True)):
+        leader.teller.on_message(WAITS_MARK + msgspec.msgpack.encode(said))
+    leader.standings[b"n2/b"] = "over"
+    leader.step()
+    assert leader.elements() == []
+
+
+@pytest.mark.parametrize("both_ways", [False, True])
+def test_a_node_is_met_only_when_its_greeting_can_arrive(both_ways: bool) -> None:
+    service = mock.Mock()
+    service._raft.links.info = {"n2": mock.Mock(boot_id="b")}
+    service._raft.links.both_ways.return_value = both_ways
+    WaitingClients.on_link(service, "n2", True)
+    assert service.teller.met.called is both_ways
 
 
 def test_answers_of_another_term_are_not_told(leader: Leader) -> None:
