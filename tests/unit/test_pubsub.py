@@ -187,6 +187,29 @@ def test_after_any_faults_all_nodes_know_who_listens(steps, kind, channel):
         assert all((channel in one.client.listens(kind)) == ([b"smessage" if kind else b"message", channel, b"m"] in one.got) for one in listeners)  # fmt: skip
 
 
+@pytest.mark.parametrize("meanwhile", ["a new link", "another one leaves"])
+def test_a_subscription_that_waits_is_not_unsaid(meanwhile):
+    async def play():
+        net = Net("a", "b", "c")
+        net.silent.add("c")
+        node = net.nodes["a"]
+        one, other = node.connect(), node.connect()
+        confirmed = asyncio.ensure_future(node.pubsub.subscribe(one.client, CHANNEL, [b"c"], wait=True))
+        await asyncio.sleep(0)
+        if meanwhile == "a new link":
+            net.set_link("a", "b", False)
+            net.set_link("a", "b", True)
+        else:
+            other.listen(CHANNEL, b"c")
+            node.pubsub.forget(other.client)
+        net.silent.clear()
+        net.settle()
+        await confirmed
+        assert net.nodes["b"].pubsub.publish(CHANNEL, b"c", b"1") == 1
+
+    asyncio.run(play())
+
+
 def test_order_is_kept():
     net = Net("a", "b")
     listener = net.nodes["b"].connect()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Iterable
 from typing import Final
 
@@ -24,6 +25,8 @@ class PubSub:
         others.own, others.deliver = self._own, self.deliver
         self._listeners: Names[dict[int, Client]] = Names()
         """By name and the client's id."""
+        self._coming: Counter[tuple[Kind, bytes]] = Counter()
+        """Subscriptions that wait to be confirmed: whatever the others are told meanwhile counts them."""
 
     # ------------------------------------------------------------ subscriptions
     def subscribe(self, client: Client, kind: Kind, names: list[bytes], *, wait: bool) -> Reply | Awaitable[Reply]:
@@ -34,13 +37,16 @@ class PubSub:
 
     async def _subscribe(self, client: Client, kind: Kind, names: list[bytes]) -> Reply:
         heard = asyncio.Event()
-        wanted = [(int(kind), name, self._count(kind, name) + 1) for name in names if name not in client.listens(kind)]
-        self.others.tell(wanted, heard.set)
+        wanted = Counter({(kind, name): 1 for name in names if name not in client.listens(kind)})
+        self._coming += wanted
+        self.others.tell(self._counts(wanted), heard.set)
         try:
             await heard.wait()
         except asyncio.CancelledError:  # the client is gone
+            self._coming -= wanted
             self._tell(kind, names)
             raise
+        self._coming -= wanted
         return self._subscribed(client, kind, names)
 
     def _subscribed(self, client: Client, kind: Kind, names: list[bytes]) -> Reply:
@@ -91,10 +97,13 @@ class PubSub:
 
     def _tell(self, kind: Kind, names: list[bytes]) -> None:
         if names:
-            self.others.tell([(int(kind), name, self._count(kind, name)) for name in names])
+            self.others.tell(self._counts((kind, name) for name in names))
 
     def _own(self) -> list[tuple[int, bytes, int]]:
-        return [(int(kind), name, len(one)) for kind in KINDS for name, one in self._listeners.of[kind].items()]
+        return self._counts([*((kind, name) for kind in KINDS for name in self._listeners.of[kind]), *self._coming])
+
+    def _counts(self, names: Iterable[tuple[Kind, bytes]]) -> list[tuple[int, bytes, int]]:
+        return [(int(kind), name, self._count(kind, name) + self._coming[kind, name]) for kind, name in names]
 
     def _count(self, kind: Kind, name: bytes) -> int:
         return len(self._listeners.of[kind].get(name, ()))
