@@ -141,7 +141,8 @@ class ServerNode:
     def _make_messengers(self) -> None:
         """All that tells clients something unasked."""
         raft, machine, loop = self.raft, self.machine, self._loop
-        self.pubsub = PubSub(Others(raft, lambda: raft.links.info, loop.call_later))
+        others, born_ms = Others(raft, lambda: raft.links.info, loop.call_later), self.clock.wall_ms()
+        self.pubsub = PubSub(others, lambda: self.recovery.over or machine.stamp_ms >= born_ms)
         self._notifications = Notifications(machine, self.pubsub)
         self._notifications.choose(self.settings.notify_keyspace_events)
         self.tracking = Tracking(machine, self.clients, loop.call_soon)

@@ -160,3 +160,19 @@ def test_what_a_script_publishes_reaches_every_node_once(shared_cluster):
             assert client.eval("return redis.call('PUBLISH', 'jobs', ARGV[1])", 0, number) == 0
     for one in heard:
         assert taken(one, 20) == [b"%d" % number for number in range(20)]
+
+
+def test_a_start_does_not_tell_again_what_is_in_the_log(make_cluster, wait_until):
+    cluster = make_cluster(notify_keyspace_events="KA")
+    script = "redis.call('PUBLISH', 'c', KEYS[1]) redis.call('INCR', KEYS[1])"
+    with cluster.connect(0) as client:
+        client.ask("EVAL", script, 1, "old")
+    cluster.kill(0, 1, 2)
+    cluster.start(0)
+    wait_until(lambda: cluster.status(0), "a node without a leader")
+    with cluster.connect(0) as subscriber:
+        subscriber.ask("PSUBSCRIBE", "*")
+        cluster.heal()
+        with cluster.connect(0) as client:
+            client.ask("EVAL", script, 1, "new")
+        assert [subscriber.read()[2:] for _ in range(2)] == [[b"c", b"new"], [b"__keyspace@0__:new", b"incrby"]]

@@ -6,7 +6,6 @@ from typing import Final
 
 from raftkv.machine.events import EXPIRED, Events
 from raftkv.machine.machine import StateMachine
-from raftkv.server.clients import CHANNEL
 from raftkv.server.pubsub.service import PubSub
 
 _ALL: Final = frozenset("g$lshzt") | {EXPIRED}
@@ -32,6 +31,6 @@ class Notifications:
     def _tell(self, kind: str, event: bytes, database: int, key: bytes) -> None:
         if kind in self._chosen:
             if "K" in self._chosen:
-                self._pubsub.deliver(CHANNEL, b"__keyspace@%d__:%b" % (database, key), event)
+                self._pubsub.published_here(b"PUBLISH", b"__keyspace@%d__:%b" % (database, key), event)
             if "E" in self._chosen:
-                self._pubsub.deliver(CHANNEL, b"__keyevent@%d__:%b" % (database, event), key)
+                self._pubsub.published_here(b"PUBLISH", b"__keyevent@%d__:%b" % (database, event), key)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from raftkv.protocol.encoder import encode
@@ -20,7 +20,9 @@ _MESSAGES: Final = {CHANNEL: b"message", SHARD: b"smessage"}
 class PubSub:
     """Of one node."""
 
-    def __init__(self, others: Others) -> None:
+    def __init__(self, others: Others, is_news: Callable[[], bool] = lambda: True) -> None:
+        """``is_news`` is False while the node applies entries from before its start."""
+        self._is_news = is_news
         self.others = others
         others.own, others.deliver = self._own, self.deliver
         self._listeners: Names[dict[int, Client]] = Names()
@@ -132,8 +134,9 @@ class PubSub:
         return len(clients)
 
     def published_here(self, command: bytes, channel: bytes, message: bytes) -> None:
-        """By a script that every node runs."""
-        self.deliver(SHARD if command == b"SPUBLISH" else CHANNEL, channel, message)
+        """By an entry of the log, which every node applies."""
+        if self._is_news():
+            self.deliver(SHARD if command == b"SPUBLISH" else CHANNEL, channel, message)
 
     def published(self, command: bytes, channel: bytes, message: bytes) -> None:
         """By a script that this node alone runs."""
