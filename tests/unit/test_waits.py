@@ -409,3 +409,14 @@ def test_who_waits_is_asked_for_again_in_another_term(node: Node) -> None:
     assert not node.orders
     node.waiters.step(1)
     assert node.settle() == "ASK n1/a 1 1 0 | BLPOP q 0"
+
+
+def test_a_long_timeout_is_kept_and_leaves_no_timer_behind(node: Node) -> None:
+    for client in (1, 2):
+        node.wait(client, 3_600_000)
+        node.settle()
+    node.waiters.answered(1, 1, (b"a", b"a"))
+    node.run(3599)
+    assert (len(node.timers), node.ticks) == (1, 0)
+    node.run(1)
+    assert node.ticks == 1

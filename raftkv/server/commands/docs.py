@@ -47,8 +47,8 @@ left may grow by some milliseconds ([clocks](cluster.md#clocks)).
 **Waiting for an element.** `BLPOP` and its relatives wait at any node. Whoever has waited longest gets the element,
 wherever it is connected, and a new leader changes nothing. What a client has not got, because it hung up or its node
 ended, goes back. What it has got is its own, as in Redis: let `BLMOVE` keep a copy of work that must not be lost with a
-worker. One case is left: a node that gives an element in the moment in which it is cut off, and ends before it is heard
-again, may have given one that another client gets, too.
+worker. Two cases are left. A node that gives an element while some member cannot hear it, and then ends, may have given
+one that another client gets, too. And an element on its way to a client counts as given if all nodes end at once.
 
 `XREAD` and `XREADGROUP` with `BLOCK` wait in the same way, and so each costs an entry of the log. What a consumer has
 not got stays pending for it, as in Redis: it reads its history after a lost connection, or another one claims it.

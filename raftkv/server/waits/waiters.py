@@ -25,6 +25,8 @@ ASK_AGAIN_S: Final = 0.05
 REST_S: Final = 5.0
 """The state forgets a client's last answer when it has not waited again for so long."""
 SWEEP_S: Final = 1.0
+TIMER_S_MAX: Final = 10.0
+"""A timer outlives its answered command: a busy consumer with a timeout of hours must not pile them up."""
 
 Answer: TypeAlias = tuple[bytes, bytes]
 """In RESP2 and RESP3."""
@@ -107,7 +109,7 @@ class Waiters:
         place.wish, place.is_ordered = wish, False
         if wish.patience_ms:
             wish.until = self._monotonic() + wish.patience_ms / 1000
-            self._later(wish.patience_ms / 1000, partial(self._time_is_over, place, wish))
+            self._keep_time(place, wish)
         self._ask(place)
 
     def leave(self, client: int) -> None:
@@ -183,6 +185,12 @@ class Waiters:
             self._end(place, None, error)
         elif error is not None:
             self._later(ASK_AGAIN_S, lambda: self._ask(place) if place.wish is wish else None)
+
+    def _keep_time(self, place: Place, wish: Wish) -> None:
+        if place.wish is wish:
+            left_s = wish.until - self._monotonic()
+            then = self._keep_time if left_s > TIMER_S_MAX else self._time_is_over
+            self._later(max(0.0, min(left_s, TIMER_S_MAX)), partial(then, place, wish))
 
     def _time_is_over(self, place: Place, wish: Wish) -> None:
         if place.wish is wish:
