@@ -98,6 +98,7 @@ system-packages:
 	@PYTHON=$(PYTHON) tests/setup/system-packages.sh
 
 # The build tools come first and build in this environment: in an isolated one, pip would take the newest.
+# Bytecode is written as for any installed package: with PYTHONDONTWRITEBYTECODE each start would compile it all.
 # The stamp is newer than what it depends on when that is installed: the second run costs nothing.
 INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --upgrade $(LOCK:%=--constraint %)
 $(INSTALLED): pyproject.toml $(LOCK) $(wildcard raftkv/fast/*.[ch])
@@ -106,4 +107,5 @@ $(INSTALLED): pyproject.toml $(LOCK) $(wildcard raftkv/fast/*.[ch])
 	@$(PYTHON) -m venv $(VENV)
 	@$(INSTALL) pip setuptools
 	@$(INSTALL) --no-build-isolation --editable '.[dev]'
+	@$(BIN)/python -m compileall -q raftkv persistence chaos
 	@touch $@

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from typing import Any
 
@@ -18,6 +19,8 @@ SHARING = (CLUSTERS, "tests/differential/test_eventual.py", "tests/simulation/te
 """Tests of a file share what takes long to make."""
 PATIENCE = 10
 """Niceness: a tenth of a core where others want it, and all that they leave."""
+YOUNG_OBJECTS = 50_000
+"""As in a node. A database is 16,384 dicts: by Python's default, making one starts twenty collections."""
 
 
 class ByCost(LoadScopeScheduling):
@@ -50,6 +53,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    gc.set_threshold(YOUNG_OBJECTS)
     if config.getoption("patient") and hasattr(config, "workerinput") and WORKER == WORKERS - 1:
         os.nice(PATIENCE)
 

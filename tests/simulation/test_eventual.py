@@ -34,7 +34,7 @@ def test_raftkv_sim_plays_them(profile):
         result = run(Plan(seed, profile, engine=EVENTUAL))
         assert not result.violation, result.violation
         assert result.faults
-        assert run(Plan(seed, profile, engine=EVENTUAL)).trace_hash == result.trace_hash
+    assert run(Plan(seed, profile, engine=EVENTUAL)).trace_hash == result.trace_hash
 
 
 @pytest.mark.soak

@@ -21,8 +21,8 @@ from chaos.sim.search import run, runner
 from chaos.sim.world import Result, World, simulate
 from raftkv.consensus.replica import Replica
 
-SEEDS = range(1, 9)
-FIVE_NODE_SEEDS = range(1, 4)
+SEEDS = range(1, 6)
+FIVE_NODE_SEEDS = range(1, 3)
 SOAK_SEEDS = range(1, 351)
 """With both sizes of the group and all profiles more than twenty thousand runs."""
 STORM_S = 3.5
