@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import termios
 import time
+from contextlib import contextmanager
 
 import pytest
 
@@ -35,6 +36,27 @@ def _cli(port: int, *words: str, stdin: bytes | None = None, code: int = 0) -> s
     assert done.returncode == code, (words, done.stdout, done.stderr)
     assert b"AUTH failed" not in done.stderr
     return done.stdout.decode("utf-8", "surrogateescape")
+
+
+@contextmanager
+def _running(port: int, *words: str):
+    """redis-cli in the background. What it yields waits until a pattern is in the output."""
+    command = ["redis-cli", "-p", str(port), *words]
+    output = bytearray()
+
+    def shown(pattern: str) -> None:
+        deadline = time.monotonic() + WITHIN_S
+        while not re.search(pattern.encode(), output):
+            assert select.select([process.stdout], [], [], max(0, deadline - time.monotonic()))[0], output
+            more = os.read(process.stdout.fileno(), 65536)
+            assert more, output
+            output.extend(more)
+
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
+        try:
+            yield shown
+        finally:
+            process.kill()
 
 
 class TestOneCommand:
@@ -104,6 +126,61 @@ class TestScans:
         assert any("list found" in line and "has 50 items" in line for line in output.splitlines()), output
         output = _cli(port, "--memkeys")
         assert "Sampled 504 keys in the keyspace" in output
+        assert re.search(rf"list found .* has {int(_cli(port, 'MEMORY', 'USAGE', 'list'))} bytes", output), output
+
+    def test_hot_keys_are_refused_as_by_a_redis_that_evicts_nothing(self, port):
+        _cli(port, "SET", "k", "v")
+        with _running(port, "--hotkeys") as shown:
+            shown("access frequency not tracked")
+
+
+class TestChecks:
+    def test_latency(self, port):
+        least, most, mean, samples = map(float, _cli(port, "--latency", "-i", "0.2").split())
+        assert least <= mean <= most
+        assert samples >= 1
+
+    def test_cluster_check(self, port):
+        _cli(port, "MSET", "a", "1", "b", "2")
+        output = _cli(port, "--cluster", "check", f"127.0.0.1:{port}")
+        assert "2 keys | 16384 slots | 2 slaves" in output
+        assert "All nodes agree about slots configuration" in output
+        assert "All 16384 slots covered" in output
+
+
+class TestScripts:
+    @pytest.fixture
+    def script(self, tmp_path):
+        path = tmp_path / "add.lua"
+        path.write_text("return redis.call('INCRBY', KEYS[1], ARGV[1])")
+        return str(path)
+
+    def test_eval(self, port, script):
+        assert _cli(port, "--eval", script, "n", ",", "42") == "42\n"
+        assert _cli(port, "GET", "n") == "42\n"
+
+    @pytest.mark.xfail(reason="redis-cli ignores the refusal of SCRIPT DEBUG, and the EVAL that follows is run")
+    @pytest.mark.parametrize("mode", ["--ldb", "--ldb-sync-mode"])
+    def test_the_debugger_is_refused_and_nothing_is_run(self, port, script, mode):
+        output = _cli(port, mode, "--eval", script, "n", ",", "42", stdin=b"")
+        assert _cli(port, "EXISTS", "n") == "0\n"
+        assert "the debugger is not there" in output
+
+
+class TestListening:
+    @pytest.mark.parametrize("protocol", ["-2", "-3"])
+    def test_subscribe(self, shared_cluster, port, protocol):
+        channel = f"news{protocol}"
+        with _running(port, protocol, "SUBSCRIBE", channel) as shown:
+            shown(f"subscribe\n{channel}\n1\n")
+            assert _cli(shared_cluster.ports[shared_cluster.leader()], "PUBLISH", channel, "hello") == "1\n"
+            shown(f"message\n{channel}\nhello\n")
+
+    def test_monitor(self, port):
+        with _running(port, "MONITOR") as shown:
+            shown("OK\n")
+            _cli(port, "-n", "3", "SET", "k", "two words")
+            shown(r'\d+\.\d{6} \[3 127\.0\.0\.1:\d+\] "SET" "k" "two words"\n')
 
 
 class TestInteractive:
