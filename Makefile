@@ -14,7 +14,7 @@ WORKERS ?= 2
 .DEFAULT_GOAL := help
 .SUFFIXES:
 .NOTPARALLEL:
-.PHONY: help run test test-docker check lint types unit bench soak fuzz lock newest lowest pythons clean all-tests setup system-packages
+.PHONY: help run test test-docker check lint types unit bench soak frameworks fuzz lock newest lowest pythons clean all-tests setup system-packages
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -42,19 +42,23 @@ soak: setup ## the tests that run for minutes, and every test with the fast path
 	@$(BIN)/python -m pytest -m soak
 	@RAFTKV_FAST_PATH=python $(BIN)/python -m pytest $(SPREAD)
 
+frameworks: setup ## task queues, caches and clients in five languages, with the leader killed; ARGS="-k celery" for some
+	@$(BIN)/python -m pytest -m soak tests/integration/frameworks $(ARGS)
+
 fuzz: $(INSTALLED) ## nonsense for every decoder of files: EXAMPLES=20000 random ones for each test
 	@RAFTKV_FUZZ_EXAMPLES=$(or $(EXAMPLES),20000) $(BIN)/python -m pytest tests/unit/test_decoders_fuzz.py
 
 # uv has an environment of its own: this must also work when pyproject.toml and the lock contradict each other.
-COMPILE = build/uv/bin/uv pip compile --quiet --universal --python-version 3.11 --fork-strategy fewest --all-extras \
-  --custom-compile-command 'make lock' $(UPGRADE) pyproject.toml
+COMPILE = build/uv/bin/uv pip compile --quiet --universal --python-version 3.11 --fork-strategy fewest \
+  --custom-compile-command 'make lock' $(UPGRADE)
 UPGRADE ?= --upgrade
 
 lock: ## write the newest versions of everything into requirements/; with UPGRADE= only what pyproject.toml changes
 	@$(PYTHON) -m venv build/uv
 	@build/uv/bin/python -m pip install --quiet --disable-pip-version-check --upgrade uv
-	@$(COMPILE) --output-file requirements/locked.txt
-	@$(COMPILE) --output-file requirements/lowest.txt --resolution lowest-direct
+	@$(COMPILE) --all-extras pyproject.toml --output-file requirements/locked.txt
+	@$(COMPILE) --all-extras pyproject.toml --output-file requirements/lowest.txt --resolution lowest-direct
+	@set -e; for wanted in requirements/frameworks/*.in; do $(COMPILE) $$wanted --output-file $${wanted%.in}.txt; done
 
 newest: ## `make test` with the newest version of everything, whatever is locked
 	@rm -rf build/newest

@@ -3,8 +3,9 @@
 # unchanged, redis-server is the reference for replies; chaos/power is compiled; a browser opens the report of a chaos
 # run. Installs only what is missing.
 #
-#   tests/setup/system-packages.sh            what the tests need
-#   tests/setup/system-packages.sh --bench    also what `make bench` compares with, and builds with
+#   tests/setup/system-packages.sh                 what the tests need
+#   tests/setup/system-packages.sh --bench         also what `make bench` compares with, and builds with
+#   tests/setup/system-packages.sh --frameworks    also the clients that `make frameworks` runs
 set -euo pipefail
 
 wanted="redis-server:redis-server redis-cli:redis-tools redis-benchmark:redis-tools gcc:gcc"
@@ -15,6 +16,13 @@ if [ "${1:-}" = --bench ]; then
 fi
 
 missing=""
+if [ "${1:-}" = --frameworks ]; then
+  # Debian 12's package "cargo" is too old for the crates.
+  wanted="$wanted prometheus-redis-exporter:prometheus-redis-exporter cargo:cargo-web"
+  [ -e /usr/include/hiredis/hiredis.h ] || missing="$missing libhiredis-dev"
+  ruby -e 'require "redis"' 2>/dev/null || missing="$missing ruby ruby-redis"
+  php --ri redis >/dev/null 2>&1 || missing="$missing php-cli php-redis"
+fi
 for pair in $wanted; do
   command -v "${pair%%:*}" >/dev/null || missing="$missing ${pair#*:}"
 done
@@ -31,7 +39,7 @@ esac
 
 # Only where apt knows this small browser, and may install it: without one, its test says that it was skipped.
 browser=""
-if [ "${1:-}" != --bench ]; then
+if [ -z "${1:-}" ]; then
   browser=chromium-headless-shell
   for name in "$browser" chromium chromium-browser google-chrome; do
     if command -v "$name" >/dev/null; then browser=""; fi

@@ -14,6 +14,7 @@ from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
 FILES = ("requirements/locked.txt", "requirements/lowest.txt")
+FRAMEWORKS = sorted(path.relative_to(ROOT).as_posix() for path in ROOT.glob("requirements/frameworks/*.txt"))
 C_SOURCES = sorted(path.relative_to(ROOT).as_posix() for path in ROOT.glob("raftkv/fast/*.c"))
 
 
@@ -61,7 +62,7 @@ def test_the_lowest_versions_are_those_that_pyproject_allows() -> None:
     )
 
 
-@pytest.mark.parametrize("file", FILES)
+@pytest.mark.parametrize("file", [*FILES, *FRAMEWORKS])
 def test_a_lock_names_no_place(file: str) -> None:
     assert not [line for line in lines(file) if "/" in line or line.startswith("-")], (
         "everybody has an index of his own"

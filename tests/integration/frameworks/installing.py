@@ -1,0 +1,70 @@
+"""Puts the frameworks under build/frameworks on first use. What cannot be installed fails its tests."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).parents[3]
+PROGRAMS: Final = Path(__file__).parent / "programs"
+PINS: Final = ROOT / "requirements" / "frameworks"
+BUILD: Final = ROOT / "build" / "frameworks"
+WITHIN_S: Final = 1800
+
+
+def _run(*words: str | Path) -> None:
+    env = os.environ | {"PYTHON": sys.executable}
+    done = subprocess.run(["nice", *words], env=env, capture_output=True, text=True, timeout=WITHIN_S, check=False)
+    assert done.returncode == 0, f"{words}:\n{done.stdout}{done.stderr}"
+
+
+@contextmanager
+def _alone() -> Iterator[None]:
+    """Of the workers of pytest-xdist, one installs at a time."""
+    BUILD.mkdir(parents=True, exist_ok=True)
+    with (BUILD / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def environment(major: int) -> Path:
+    """The ``bin`` of a virtual environment with that redis-py, and with the frameworks that are pinned beside it."""
+    pins, home = PINS / f"redis-{major}.txt", BUILD / f"redis-{major}"
+    stamp = home / pins.name
+    with _alone():
+        if not stamp.exists() or stamp.read_bytes() != pins.read_bytes():
+            _run(sys.executable, "-m", "venv", "--clear", "--without-pip", home)
+            _run(sys.executable, "-m", "pip", "--python", home / "bin" / "python", "install", "--no-deps", "-r", pins)
+            stamp.write_bytes(pins.read_bytes())
+    return home / "bin"
+
+
+@cache
+def debian_packages() -> None:
+    with _alone():
+        _run(ROOT / "tests" / "setup" / "system-packages.sh", "--frameworks")
+
+
+@cache
+def command(source: str, major: int = 8) -> tuple[str | Path, ...]:
+    """What starts a file of programs/; one in Python gets that major version of redis-py."""
+    path = PROGRAMS / source
+    if path.suffix == ".py":
+        return environment(major) / "python", path
+    debian_packages()
+    with _alone():
+        if path.suffix == ".c":
+            _run("gcc", "-Wall", "-Werror", "-o", BUILD / path.stem, path, "-lhiredis")
+            return (BUILD / path.stem,)
+        if path.suffix == ".rs":
+            manifest = path.with_name("Cargo.toml")
+            _run("cargo", "build", "--locked", "-j1", "--manifest-path", manifest, "--target-dir", BUILD / "rust")
+            return (BUILD / "rust" / "debug" / path.stem,)
+    return {".rb": "ruby", ".php": "php"}[path.suffix], path
