@@ -1,0 +1,61 @@
+"""Clients, caches and session stores: they work before the leader is killed and after it, and nothing is lost."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from tests.integration.frameworks.driving import Program, Site
+from tests.integration.frameworks.installing import command
+
+pytestmark = pytest.mark.soak
+
+ALL_DOORS = ("follower", "sentinel", "cluster")
+DOORS = {
+    "with_django.py": ("follower", "sentinel"),
+    "with_flask.py": ("follower", "sentinel"),
+    "with_walrus.py": ("follower", "sentinel"),
+    "with_aiocache.py": ("follower",),
+    "with_hiredis.c": ("follower",),
+    "with_ruby.rb": ALL_DOORS,
+    "with_php.php": ("follower", "cluster"),
+    "rust/with_redis_rs.rs": ("follower", "cluster"),
+    "rust/with_fred.rs": ALL_DOORS,
+}
+
+
+def _survives_a_failover(site: Site, program: Program) -> None:
+    assert program.ask("tour", 1) == "ok"
+    with program.putting() as wait_for_batch:
+        wait_for_batch()
+        assert program.errors == []
+        site.fail_over()
+        wait_for_batch()
+    never_put = 1_000_000
+    assert program.missing([*program.acknowledged, never_put]) == [never_put]
+    assert program.ask("tour", 2) == "ok"
+    site.cluster.wait_converged()
+
+
+@pytest.mark.parametrize(("source", "door"), [(source, door) for source, doors in DOORS.items() for door in doors])
+def test_library(make_cluster, tmp_path, source, door):
+    words = command(source)
+    with closing(Site(make_cluster(), door, tmp_path)) as site:
+        _survives_a_failover(site, Program(site, *words))
+
+
+@pytest.mark.parametrize("protocol", ["2", "3"], ids=["RESP2", "RESP3"])
+@pytest.mark.parametrize("door", ALL_DOORS)
+@pytest.mark.parametrize("major", [5, 6, 7, 8])
+def test_redis_py(make_cluster, tmp_path, major, door, protocol):
+    words = command("with_redis_py.py", major)
+    with closing(Site(make_cluster(), door, tmp_path, PROTOCOL=protocol)) as site:
+        _survives_a_failover(site, Program(site, *words))
+
+
+def test_redis_rs_takes_no_node_for_a_sentinel(make_cluster, tmp_path):
+    """The limit that docs/clients.md names: it wants ROLE to say "sentinel" at one address and "master" at another."""
+    words = command("rust/with_redis_rs.rs")
+    with closing(Site(make_cluster(), "sentinel", tmp_path)) as site:
+        assert "does not point to a sentinel node" in Program(site, *words).ask("put", 1)
