@@ -1,0 +1,47 @@
+"""The table of docs/clients.md names all that is run, in the versions that are run."""
+
+from __future__ import annotations
+
+import platform
+import re
+import subprocess
+import tomllib
+
+import pytest
+from packaging.requirements import Requirement
+
+from tests.integration.frameworks.installing import PINS, PROGRAMS, ROOT, debian_packages
+
+
+def _documented(origin: str) -> set[tuple[str, str]]:
+    page = (ROOT / "docs" / "clients.md").read_text(encoding="utf-8")
+    rows = re.findall(rf"^\| (\S+) \| ([^|]+) \| {re.escape(origin)} \|", page, re.MULTILINE)
+    return {(name, version) for name, versions in rows for version in versions.split(", ")}
+
+
+def test_of_python_packages():
+    pinned = set()
+    for path in PINS.glob("*.in"):
+        versions = dict(re.findall(r"^(\S+)==(\S+)", path.with_suffix(".txt").read_text(), re.MULTILINE))
+        for wanted in map(Requirement, path.read_text().splitlines()):
+            assert versions[wanted.name] in wanted.specifier, "run `make lock UPGRADE=`"
+            pinned.add((wanted.name, versions[wanted.name]))
+    assert _documented("PyPI") == pinned
+
+
+def test_of_crates():
+    crates = tomllib.loads((PROGRAMS / "rust" / "Cargo.lock").read_text())["package"]
+    assert _documented("crates.io") == {
+        (one["name"], one["version"]) for one in crates if one["name"] in {"redis", "fred"}
+    }
+
+
+@pytest.mark.soak
+def test_of_debian_packages():
+    release = platform.freedesktop_os_release()
+    if (release["ID"], release.get("VERSION_ID")) != ("debian", "12"):
+        pytest.skip("the table names the versions of Debian 12")
+    debian_packages()
+    names = ["libhiredis-dev", "ruby-redis", "php-redis", "prometheus-redis-exporter"]
+    installed = subprocess.check_output(["dpkg-query", "--show", "-f", "${Package} ${Version}\n", *names], text=True)
+    assert _documented("Debian 12") == set(re.findall(r"^(\S+) ([\d.]+)", installed, re.MULTILINE))
