@@ -25,7 +25,7 @@ from typing import Any, Final
 from chaos.cluster import Cluster, wait_until
 from tests.integration.frameworks.installing import PROGRAMS
 
-ANSWER_WITHIN_S: Final = 60
+ANSWER_WITHIN_S: Final = 120
 PAUSE_AFTER_ERROR_S: Final = 0.05
 BATCH: Final = 20
 """So many acknowledgements, at least, before a failover and after it."""

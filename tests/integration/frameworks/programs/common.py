@@ -15,7 +15,8 @@ DOOR = os.environ["DOOR"]
 NODES = [(HOST, int(port)) for port in os.environ["PORTS"].split(",")]
 PORT = NODES[0][1]
 MASTER = "raftkv"
-WITHIN_S = 40
+WITHIN_S = 100
+"""The lock of an RQ scheduler that ended lasts for a minute."""
 
 
 def connect(kind=redis.Redis, **options):

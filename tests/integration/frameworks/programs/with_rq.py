@@ -10,7 +10,7 @@ if DOOR == "sentinel":
 else:
     REDIS_URL = f"redis://{HOST}:{PORT}"
 
-queue = Queue(connection=connect())
+queue = Queue(connection=connect(socket_timeout=WITHIN_S + 5))  # redis-py 8 would end a wait after 5 s
 
 
 def put(number):
