@@ -35,6 +35,14 @@ def not_busy() -> CommandError:
     return CommandError("No scripts in execution right now.", code="NOTBUSY")
 
 
+def no_debugger() -> CommandError:
+    """Of SCRIPT DEBUG, and of the scripts that were to be debugged."""
+    return CommandError(
+        "the debugger is not there: every replica runs a script, and none can wait for a person. Use redis.log, or try the "
+        "script on a Redis. This connection runs no EVAL until SCRIPT DEBUG NO"
+    )
+
+
 def _reads(script: Script, *, read_only: bool) -> bool:
     """Whether the script may not write. Raises CommandError when it declares no such thing and would have to."""
     if script.flags is None:
@@ -156,10 +164,7 @@ def script_debug(_ctx: Context, argv: Argv) -> Reply:
         return OK
     if mode not in {b"YES", b"SYNC"}:
         raise CommandError("Use SCRIPT DEBUG YES/SYNC/NO")
-    raise CommandError(
-        "the debugger is not there: every replica runs a script, and none can wait for a person. Use redis.log, or try the "
-        "script on a Redis"
-    )
+    raise no_debugger()
 
 
 @command(

@@ -159,7 +159,6 @@ class TestScripts:
         assert _cli(port, "--eval", script, "n", ",", "42") == "42\n"
         assert _cli(port, "GET", "n") == "42\n"
 
-    @pytest.mark.xfail(reason="redis-cli ignores the refusal of SCRIPT DEBUG, and the EVAL that follows is run")
     @pytest.mark.parametrize("mode", ["--ldb", "--ldb-sync-mode"])
     def test_the_debugger_is_refused_and_nothing_is_run(self, port, script, mode):
         output = _cli(port, mode, "--eval", script, "n", ",", "42", stdin=b"")

@@ -116,6 +116,8 @@ class Client:
     """It keeps what it reads, and wants to be told when that changes."""
     monitors: bool = False
     """It sees what all clients of this node ask."""
+    debugs: bool = False
+    """It has asked for the debugger, and would not expect a script to write for good."""
     follows: bool = False
     """It is told of changes (RAFT.WATCH)."""
     blocked: bool = False

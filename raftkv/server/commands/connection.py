@@ -92,6 +92,7 @@ def reset(context: ServerContext, _argv: Argv) -> Reply:
     client.db = 0
     client.no_evict = client.readonly = client.asking = client.redirect = client.manages = False
     client.replica = None
+    client.debugs = False
     client.consistency = LINEARIZABLE
     client.reply_on = True
     client.reply_skip = 0

@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, cast
 
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
+from raftkv.commands.scripts import no_debugger
 from raftkv.errors import AuthError, CommandError, RaftKVError
 from raftkv.fast import scan
 from raftkv.fast.plain import HERE, READ, WRITE
@@ -262,6 +263,8 @@ class Connection(Turns):
             try:
                 command = lookup(argv)
                 self._check(command)
+                if command.group == "scripting":
+                    self._check_debugging(command, argv)
             except RaftKVError as error:
                 if self._tickets:
                     self._block(commands[at:], None)
@@ -297,6 +300,14 @@ class Connection(Turns):
         refusal = self._routing.refusal(command)
         if refusal is not None:
             raise refusal
+
+    def _check_debugging(self, command: Command, argv: Argv) -> None:
+        """``redis-cli --ldb`` passes over the refusal of SCRIPT DEBUG, and sends the script all the same."""
+        if command.name == "DEBUG":
+            self.client.debugs = argv[2].upper() in {b"YES", b"SYNC"}
+            self._judge()
+        elif self.client.debugs and command.name.startswith("EVAL"):
+            raise no_debugger()
 
     def _refuse(self, argv: Argv, error: RaftKVError) -> None:
         """A command that cannot run; inside MULTI it spoils the transaction."""

@@ -91,7 +91,7 @@ class Turns(Outlet):
             self._judge_linearizable()
         self.plain = (
             client.authenticated and client.transaction is None and client.reply_on and not client.reply_skip
-            and not client.only_listens and (client.tracking is None or client.tracking.broadcast)
+            and not client.only_listens and not client.debugs and (client.tracking is None or client.tracking.broadcast)
         )  # fmt: skip
         self._lane = client.seat.lane = None
 
