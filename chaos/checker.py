@@ -14,6 +14,7 @@ Method
 What keeps it small
     * a read that matches takes effect as soon as it can: it changes nothing;
     * of unknown operations that are alike only the first may be the next: they are interchangeable;
+    * of two configurations that differ only in that one has used more unknown operations, the other is enough;
     * an unknown write whose value nobody read is left out: an order with it is also one without it;
     * lists: every read must be a beginning of the longest one, which gives each value its place; with places known the
       state is a length, and there is next to nothing to search;
@@ -38,6 +39,8 @@ from chaos.history import NEVER, Operation
 
 CONFIGURATIONS_MAX: Final = 200_000
 """Configurations looked at to explain one reply; beyond that the key is undecided."""
+_COMPARISONS: Final = 100
+"""So many cost as much as to look at one."""
 
 EARLY_S: Final = 0.25
 """A value may be gone so much before its time to live is over: as the clocks of two leaders."""
@@ -303,6 +306,7 @@ class _UnderWay:
     def __init__(self) -> None:
         self._free: list[int] = []
         self._used = 0
+        self.unknown_bits = 0
         self.reads: dict[int, _Task] = {}
         self.known: dict[int, _Task] = {}
         self.unknown: defaultdict[Hashable, list[tuple[int, _Task]]] = defaultdict(list)
@@ -317,6 +321,7 @@ class _UnderWay:
         if task.reads:
             self.reads[bit] = task
         elif task.operation.completed == NEVER:
+            self.unknown_bits |= bit
             self.unknown[task.alike if task.alike is not None else ("single", bit)].append((bit, task))
         else:
             self.known[bit] = task
@@ -375,19 +380,27 @@ def _having(configurations: set[_Configuration], under_way: _UnderWay, bit: int,
     bit.
     """
     kept: set[_Configuration] = set()
-    seen = set(configurations)
-    waiting = list(configurations)
+    spent: defaultdict[_Configuration, list[int]] = defaultdict(list)
+    """With which unknown operations the rest of a configuration was reached."""
+    unknown, looks = under_way.unknown_bits, 0
+    waiting: defaultdict[int, list[_Configuration]] = defaultdict(list)
+    """By how many of those they have used: the thrifty ones come first."""
+    for one in configurations:
+        waiting[(one[1] & unknown).bit_count()].append(one)
     while waiting:
-        one = waiting.pop()
-        if one[1] & bit:
-            kept.add((one[0], one[1] ^ bit))
-            continue
-        state = one[0]
-        expired = [(None, one[1])] if isinstance(state, _Life) and state.earliest <= now else []
-        for following in under_way.successors(one) + expired:
-            if following not in seen:
-                seen.add(following)
-                waiting.append(following)
-        if len(seen) > CONFIGURATIONS_MAX:
-            raise UndecidedError
+        for state, done in waiting.pop(min(waiting)):
+            used, ways = done & unknown, spent[state, done & ~unknown]
+            looks += len(ways) // _COMPARISONS
+            if any(way & used == way for way in ways):
+                continue
+            ways.append(used)
+            looks += 1
+            if looks > CONFIGURATIONS_MAX:
+                raise UndecidedError
+            if done & bit:
+                kept.add((state, done ^ bit))
+                continue
+            expired = [(None, done)] if isinstance(state, _Life) and state.earliest <= now else []
+            for one in under_way.successors((state, done)) + expired:
+                waiting[(one[1] & unknown).bit_count()].append(one)
     return kept

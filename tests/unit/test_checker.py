@@ -218,6 +218,14 @@ def test_what_is_not_there_cannot_be_kept_and_what_lives_for_ever_need_not():
     assert not Story("expiring").ok(0, 1, "write", ["a", 0]).ok(2, 3, "prolong", 9, False).holds
 
 
+def test_unknown_operations_that_nothing_needs_are_not_tried_in_all_combinations():
+    story = Story("expiring")
+    for number in range(12):
+        story.info(number, "write", [f"v{number}", 100]).info(number, "prolong", 100)
+    assert story.ok(20, 21, "write", ["a", 0]).read(22, 23, "v3").read(24, 25, None).holds
+    assert "no order" in story.read(26, 27, "v3").reasons
+
+
 def test_an_unknown_write_may_have_begun_another_life():
     story = Story("expiring").ok(0, 1, "write", ["a", 5000]).info(2, "keep", None)
     assert story.read(30, 31, "a").holds
