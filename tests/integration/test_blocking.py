@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import socket
 import threading
 import time
 from collections import Counter
@@ -134,6 +135,7 @@ def test_who_closes_its_half_first_gets_what_there_is(shared_cluster: Cluster) -
     for port in shared_cluster.ports:
         with Wire(port) as wire:
             wire.do("RPUSH", "q", "a")
+            wire.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)  # commands and end arrive together
             wire.send(resp("BLPOP", "q", 0) + resp("BLPOP", "q", 0) + resp("LLEN", "q"))
             wire.half_close()
             assert wire.rest() == b"*2\r\n$1\r\nq\r\n$1\r\na\r\n" + b"*-1\r\n" + b":0\r\n"

@@ -27,10 +27,11 @@ def wait(connection: Turns, command: Command, argv: Argv, patience_ms: int, run:
     """Answer the client when there is something for it, and let nothing else of it run until then."""
     client, node = connection.client, connection.node
     connection.pause()
+    had_hung_up = _has_hung_up(connection)
     client.seat.last_command = command.full_name
 
     def done(answer: Answer | None, error: RaftKVError | None) -> bool:
-        if client.closing or (client.blocked and _has_hung_up(client.seat.socket)):
+        if client.closing or (client.blocked and _has_hung_up(connection)):
             return False
         client.blocked = False
         value = error if answer is None else _reply(answer[client.proto - 2])
@@ -40,7 +41,7 @@ def wait(connection: Turns, command: Command, argv: Argv, patience_ms: int, run:
         return True
 
     def waits() -> None:
-        if connection.has_ended:  # it sends nothing more, and may be gone: it gets what there is
+        if had_hung_up or connection.has_ended:  # it sends nothing more, and may be gone: it gets what there is
             node.waiters.unblock(client.id, lambda _result, _error: None)
         else:
             client.blocked = True
@@ -48,12 +49,12 @@ def wait(connection: Turns, command: Command, argv: Argv, patience_ms: int, run:
     node.waiters.wait(client.id, Wish(argv, client.db, patience_ms, done, waits, run))
 
 
-def _has_hung_up(socket: int) -> bool:
+def _has_hung_up(connection: Turns) -> bool:
     """The end of a connection may have arrived, and not been looked at yet."""
-    if socket < 0:
-        return False
+    if connection.transport.is_closing():
+        return True
     poll = select.poll()
-    poll.register(socket, select.POLLRDHUP)
+    poll.register(connection.transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
     return bool(poll.poll(0))
 
 
