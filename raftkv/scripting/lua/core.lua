@@ -463,9 +463,10 @@ local function settle()
   base = collectgarbage("count")
 end
 
--- Collects garbage that scripts have left, if there is more than `kib`; what is held then.
+-- Collects garbage that scripts have left, if there is more than `kib`; what is held then. By default soon, where a
+-- collection is cheap: memory that is used again is in the processor's cache.
 local function tidy(kib)
-  if collectgarbage("count") > base + (kib or 4096) then settle() end
+  if collectgarbage("count") > base + (kib or math.min(2 * base, 4096)) then settle() end
   return base
 end
 
