@@ -183,3 +183,22 @@ def test_a_node_that_is_cut_off_says_so(make_cluster):
         wire.do("RAFT.WATCH", "KEY", "k")
         assert admin.do("FAULT", "CUT", "*") == OK
         assert next_message(wire)[2].startswith(b"CLUSTERDOWN")
+
+
+BREAKS = """
+import raftkv.commands
+from raftkv.commands.registry import TABLE
+object.__setattr__(TABLE[b"LCS"], "function", lambda _context, _argv: 1 / 0)
+"""
+
+
+def test_a_node_that_halts_within_an_entry_tells_no_part_of_it(make_cluster):
+    cluster = make_cluster(1, start=False)
+    cluster.start_patched(0, BREAKS)
+    cluster.wait_ready()
+    with Wire(cluster.ports[0]) as wire, Wire(cluster.ports[0]) as writer:
+        wire.do("HELLO", 3)
+        wire.do("RAFT.WATCH", "KEY", "k")
+        for words in ("MULTI", "INCR k", "LCS a b", "INCR k", "EXEC"):
+            writer.do(*words.split())
+        assert next_message(wire)[0] == b"unwatched"

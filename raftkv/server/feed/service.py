@@ -104,6 +104,8 @@ class Feed:
 
     # ------------------------------------------------------------ the present
     def _tell(self) -> None:
+        if self._raft.replica.core.halted:  # perhaps in the middle of an entry, whose half must not pass for all of it
+            self._end(self._watchers.values(), NoLeaderError("this node has halted; go on at another"))
         limit = self._settings().pubsub_output_buffer_limit
         for index, changes in self._changes.take().items():
             for watcher, own in _shared_out(self._interests, index, changes).items():
@@ -133,7 +135,7 @@ class Feed:
 
     def step(self, now: float) -> None:
         """Now and then."""
-        if self._raft.leader_id and not self._raft.replica.core.halted:
+        if self._raft.leader_id:
             self._led_at = now
         if not self._watchers or now < self._progress_at:
             return
