@@ -36,9 +36,8 @@ class _Content:
     def read(self, length: int, offset: int) -> bytes:
         end = min(offset + length, self.size)
         if self.below is not None and not self._written and offset < end <= self._below_bytes:
-            return self.below.pread(end - offset, offset).ljust(
-                end - offset, b"\0"
-            )  # whole segments: no two more copies
+            # Whole segments are read so: the way below would copy each twice more.
+            return self.below.pread(end - offset, offset).ljust(end - offset, b"\0")
         found = bytearray(max(0, end - offset))
         if self.below is not None and offset < self._below_bytes:
             data = self.below.pread(min(end, self._below_bytes) - offset, offset)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
 
 SEARCHED_MAX: Final = 32
-"""To search commands for more names than these costs as much as to run them one by one."""
+"""The search takes longer with each name: beyond so many, all commands run one by one."""
 SEARCHED_BYTES: Final = 64
 """Of each name: to find too much does no harm."""
 

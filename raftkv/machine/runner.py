@@ -172,7 +172,7 @@ class Runner:
         self, context: Context, rows: list[bytes], proto: int, *, writes: bool = True
     ) -> tuple[list[bytes], int]:
         """The replies to senders of one command each, up to the first that needs :meth:`answer`; how many are nil."""
-        if self.refusal is not None or (self.observers and writes and self._is_observed(b"".join(rows))):
+        if self.refusal is not None or (writes and self.observers):
             return [], 0
         return context.db.run_each(rows, proto, writes=writes)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from contextlib import contextmanager
 
 import pytest
 
@@ -35,25 +36,38 @@ def test_beside_redis(shared_cluster, tmp_path):
             assert [outcome(port, case) for port in shared_cluster.ports] == 3 * [expected], case
 
 
-@pytest.mark.parametrize("trouble", ["changed", "hangs up", "nonsense"])
-def test_what_may_not_have_arrived_stays(shared_cluster, trouble):
-    with (
-        socket.create_server(("127.0.0.1", *free_ports(1))) as server,
-        Wire(shared_cluster.ports[0]) as source,
-        Wire(shared_cluster.ports[0]) as other,
-    ):
+@contextmanager
+def migrating(source):
+    """The socket of a target that has got the key k, and has not answered yet."""
+    with socket.create_server(("127.0.0.1", *free_ports(1))) as server:
         source.do("SET", "k", 1)
-        source.send(resp("MIGRATE", *server.getsockname(), "k", 0, 20_000))
+        source.send(resp("MIGRATE", *server.getsockname(), "k", 0, 60_000))
         server.settimeout(20)
         with server.accept()[0] as target, target.makefile("rb") as asked:
             read(asked)
             target.sendall(b"+OK\r\n")
             assert read(asked)[1][0] == ("bulk", b"RESTORE")
+            yield target
+
+
+@pytest.mark.parametrize("trouble", ["changed", "hangs up", "nonsense"])
+def test_what_may_not_have_arrived_stays(shared_cluster, trouble):
+    with Wire(shared_cluster.ports[0]) as source, Wire(shared_cluster.ports[0]) as other:
+        with migrating(source) as target:
             if trouble == "changed":
                 assert other.do("SET", "k", 2) == OK
             target.sendall({"changed": b"+OK\r\n", "hangs up": b"", "nonsense": b"HTTP/1.1 400\r\n"}[trouble])
         assert source.read()[1].startswith("IOERR")
         assert source.do("EXISTS", "k") == ("integer", 1)
+
+
+def test_after_the_copy_no_error_says_that_nothing_was_done(cluster):
+    with Wire(cluster.ports[0]) as source, Wire(cluster.ports[0]) as other:
+        with migrating(source) as target:
+            cluster.kill(1, 2)
+            cluster.wait_until(lambda: other.do("SET", "x", 1)[1].startswith("CLUSTERDOWN"), "writes are refused")
+            target.sendall(b"+OK\r\n")
+        assert source.read()[1].startswith("IOERR the keys were copied")
 
 
 def test_its_password_is_not_shown(shared_cluster):

@@ -95,11 +95,23 @@ async def migrate(context: ServerContext, argv: Argv) -> Reply:
     replies = await _hand_over(argv[1], argv[2], timeout_ms / 1000 if timeout_ms > 0 else 1, greeting, restores)
     moved = [words[1] for words, reply in zip(restores, replies, strict=True) if reply == b"OK"]
     if moved and not options.copy:
-        watches = tuple(Watched(database, key, since) for key in moved)
-        if await _order(context, TXN, [[b"DEL", *moved]], watches) is None:
-            raise TargetError("a key was changed while it was copied: all stay here, too. Migrate again with REPLACE")
+        await _remove(context, moved, since)
     _check(replies)
     return OK
+
+
+async def _remove(context: ServerContext, keys: list[bytes], since: int) -> None:
+    """The other server has them, so no error may say that nothing was done."""
+    watches = tuple(Watched(context.client.db, key, since) for key in keys)
+    try:
+        if await _order(context, TXN, [[b"DEL", *keys]], watches) is not None:
+            return
+        reason = "one was changed meanwhile"
+    except RaftKVError as error:
+        if not error.definite:
+            raise
+        reason = f"their removal was refused ({error.code})"
+    raise TargetError(f"the keys were copied, but {reason}: all stay here, too. Migrate again with REPLACE")
 
 
 async def _order(context: ServerContext, kind: int, commands: list[Argv], watches: tuple[Watched, ...] = ()) -> Any:
