@@ -17,6 +17,7 @@ DIGEST     u64 index | u64 digest: what the leader's audit found after applying 
 ALARM      none: the RESP bytes are one command, see :mod:`raftkv.machine.alarms`
 MODES      none: the RESP bytes are one command, see :mod:`raftkv.machine.modes`
 WAITING    none: the RESP bytes are one command or two, see :mod:`raftkv.machine.waiting`
+ORDER      none: the RESP bytes are one command, see :mod:`raftkv.machine.parts`
 =========  =================================================================================
 """
 
@@ -30,8 +31,8 @@ from typing import Final, NamedTuple
 from raftkv.errors import InvariantError
 from raftkv.fast import parse
 
-VERSION: Final = 2
-"""Of entries: 2 is for commands that nodes which read only 1 do not know (:mod:`raftkv.machine.vocabulary`)."""
+VERSION: Final = 3
+"""Of entries: each is for commands that nodes which read only the one before do not know (:mod:`raftkv.machine.vocabulary`)."""
 PLAIN: Final = 0
 TXN: Final = 1
 OPEN: Final = 2
@@ -42,6 +43,7 @@ DIGEST: Final = 6
 ALARM: Final = 7
 MODES: Final = 8
 WAITING: Final = 9
+ORDER: Final = 10
 
 _ENTRY: Final = struct.Struct("!BBQ")
 _GROUP: Final = struct.Struct("!BBII")
@@ -102,7 +104,7 @@ def plain(database: int, commands: int, chunks: Sequence[bytes]) -> list[bytes]:
 
 def encode_group(group: Group) -> bytes:
     """Any group. ``kind`` is what runs: TXN or PLAIN (RUN is added when ``run`` is set), OPEN, WATCH, TICK, DIGEST,
-    ALARM, MODES, WAITING.
+    ALARM, MODES, WAITING, ORDER.
     """
     head = _encode_head(group)
     kind = group.kind
@@ -181,7 +183,7 @@ def _decode(kind: int, database: int, commands: int, body: bytes | memoryview) -
     except struct.error as error:
         msg = f"log entry holds a group of kind {outer} that ends inside its head ({error})"
         raise InvariantError(msg) from error
-    if kind > WAITING:
+    if kind > ORDER:
         msg = f"log entry holds a group of unknown kind {kind}: upgrade this node"
         raise InvariantError(msg)
     if run is not None and kind not in {PLAIN, TXN}:

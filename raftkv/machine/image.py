@@ -20,9 +20,11 @@ from raftkv.store.dump import Loading
 from raftkv.store.keyspace import Keyspace
 
 HEADER_BYTES: Final = 4
-VERSION: Final = 4
+VERSION: Final = 5
 """Of what a snapshot holds besides the keyspace: 1 had no alarms, 2 no eventual databases, 3 neither scripts nor waiting
-clients. Where there are none of these, an older version is written, which older nodes read."""
+clients, 4 no parts. Where there are none of these, an older version is written, which older nodes read."""
+_FIELDS: Final = {2: 7, 3: 8, 4: 11}
+"""How many fields of a state each of those has."""
 
 
 class State(msgspec.Struct, array_like=True):
@@ -43,13 +45,16 @@ class State(msgspec.Struct, array_like=True):
     functions: list[tuple[bytes, bytes]] = []
     """Name and text of each library."""
     waiting: list[Packed] = []
+    parts: dict[bytes, bytes] = {}
+    """By name (:mod:`raftkv.machine.parts`). Another name needs another version."""
 
 
 def encode_state(state: State) -> bytes:
     """The beginning of the stream."""
     fields = msgspec.structs.astuple(state)
-    if not (state.scripts or state.functions or state.waiting):
-        fields = (3, *fields[1:-3]) if state.eventual else (2, *fields[1:-4])
+    if not state.parts:
+        version = 4 if state.scripts or state.functions or state.waiting else 3 if state.eventual else 2
+        fields = (version, *fields[1 : _FIELDS[version]])
     head = msgspec.msgpack.encode(fields)
     return len(head).to_bytes(HEADER_BYTES, "big") + head
 

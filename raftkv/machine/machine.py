@@ -24,6 +24,7 @@ from raftkv.machine.batch import (
     DIGEST,
     MODES,
     OPEN,
+    ORDER,
     PLAIN,
     TICK,
     TXN,
@@ -38,6 +39,7 @@ from raftkv.machine.batch import (
 from raftkv.machine.image import VERSION, Staging, State, encode_state
 from raftkv.machine.modes import become_eventual
 from raftkv.machine.modes import check as modes_of
+from raftkv.machine.parts import Part, addressed
 from raftkv.machine.runner import Observer, Runner
 from raftkv.machine.sessions import Session, Sessions
 from raftkv.machine.vocabulary import UNSEEN
@@ -60,7 +62,7 @@ SESSION_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 GroupResult: TypeAlias = object
 """PLAIN: list of replies. TXN: one reply. RUN: (RESP2, RESP3) bytes or an error. OPEN: the id. WATCH, TICK:
 the index. WAITING: the index, or how many it concerned. ALARM: how many came or went.
-MODES: how many databases are eventual, or an error."""
+MODES: how many databases are eventual, or an error. ORDER: the part's reply."""
 
 
 def _nothing() -> None:
@@ -94,6 +96,7 @@ class StateMachine:
         """Called when there are more of them."""
         self.publish: Publish | None = None
         """Tells this node's subscribers what scripts publish: every node runs them."""
+        self.parts: dict[bytes, Part] = {}
         self._answers_all = answers_all
         self._prepared: dict[int, tuple[bytes, Sequence[Sequence[Asker]]]] = {}
 
@@ -148,7 +151,7 @@ class StateMachine:
                 context.db_index = group.database
                 self.runner.answer(context, group.data, group.commands, 0, 0)
                 results.append(None)
-        self.audit.after(index, self.waiting.sum)
+        self.audit.after(index, self.waiting.sum + sum([one.sum for one in self.parts.values()]))
         return results
 
     def _pass_time(self) -> None:
@@ -164,8 +167,7 @@ class StateMachine:
         if self.waiting.next_expiry_ms is not None:
             self.waiting.pass_time(now_ms)
 
-    @staticmethod
-    def examine(group: Group) -> list[Argv] | None:
+    def examine(self, group: Group) -> list[Argv] | None:
         """The commands of a group that another node made, before it gets into the log; None if all are usual ones that
         every version knows, into which nobody has to look.
 
@@ -189,6 +191,8 @@ class StateMachine:
             modes_of(commands)
         if group.kind == WAITING:
             check_waiting(commands)
+        if group.kind == ORDER:
+            addressed(self.parts, commands)
         return commands
 
     def _apply_group(self, context: Context, group: Group, commands: list[Argv], ordinal: int) -> GroupResult:
@@ -219,6 +223,11 @@ class StateMachine:
             return changed
         if kind == MODES:
             return self._change_modes(modes_of(commands))
+        if kind == ORDER:
+            try:
+                return addressed(self.parts, commands).apply(context, commands[0][1:])
+            except CommandError as error:
+                return error
         msg = f"group of kind {kind} in entry {self.index}"
         raise InvariantError(msg)
 
@@ -353,6 +362,7 @@ class StateMachine:
         state = State(
             VERSION, self.index, self.stamp_ms, sessions, watches, self.audit.round, alarms, list(self.eventual),
             *self.keyspace.library.state(), self.waiting.packed(),
+            {name: packed for name, one in self.parts.items() if (packed := one.packed())},
         )  # fmt: skip
         yield encode_state(state)
         self.keyspace.now_ms = self.stamp_ms  # and not the time of the last read, which no other replica knows
@@ -395,6 +405,8 @@ class StateMachine:
         self._digest = StateDigest(keyspace)
         self.audit = Audit(self._digest, self.audit.interval, self.audit.on_digest, state.index)
         self._prepared.clear()
+        for name, part in self.parts.items():
+            part.restore(state.parts.get(name, b""), keyspace)
         for one in self.watches.listeners:
             one.replaced()
         self.alarms = Alarms(tuple(Alarm(*one) for one in state.alarms))

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftkv.commands.registry import Argv
-from raftkv.machine.batch import VERSION
+from raftkv.machine.batch import ORDER, VERSION, WAITING
 
 _FIRST: Final = frozenset(
     b"""
@@ -28,13 +28,28 @@ _FIRST: Final = frozenset(
     ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE ZREVRANK ZSCAN ZSCORE ZUNION ZUNIONSTORE
     """.split()
 )
-"""What an entry of version 1 may hold; whatever came later needs the next."""
+"""What an entry of version 1 may hold."""
+_SECOND: Final = _FIRST | frozenset(
+    b"""
+    BITCOUNT BITFIELD BITFIELD_RO BITOP BITPOS BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN DUMP EVAL
+    EVALSHA_RO EVAL_RO FCALL FCALL_RO FUNCTION GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER
+    GEORADIUSBYMEMBER_RO GEORADIUS_RO GEOSEARCH GEOSEARCHSTORE GETBIT PFADD PFCOUNT PFDEBUG PFMERGE PFSELFTEST RESTORE
+    SCRIPT SETBIT SORT SORT_RO XACK XADD XAUTOCLAIM XCLAIM XDEL XGROUP XINFO XLEN XPENDING XRANGE XREAD XREADGROUP
+    XREVRANGE XSETID XTRIM
+    """.split()
+)
+"""The same of version 2; whatever came later needs the next."""
 UNSEEN: Final = frozenset({b"XADD"})
-"""Of what came later, the commands that :mod:`raftkv.fast` does, so that nobody looks into them: only names are known."""
+"""Of version 2, the commands that :mod:`raftkv.fast` does, so that nobody looks into them: only names are known."""
+GROUP_VERSIONS: Final = {WAITING: 2, ORDER: 3}
+"""Of entries with a group of such a kind."""
 _SPELLED: Final = _FIRST | {name.lower() for name in _FIRST}
 
 
 def version_for(commands: Iterable[Argv]) -> int:
     """Of an entry with these commands."""
     names = {argv[0] for argv in commands}
-    return 1 if names <= _SPELLED or {name.upper() for name in names} <= _FIRST else VERSION
+    if names <= _SPELLED:
+        return 1
+    names = {name.upper() for name in names}
+    return 1 if names <= _FIRST else 2 if names <= _SECOND else VERSION

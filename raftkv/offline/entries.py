@@ -15,6 +15,7 @@ from raftkv.machine.batch import (
     DIGEST,
     MODES,
     OPEN,
+    ORDER,
     PLAIN,
     TICK,
     TXN,
@@ -43,6 +44,7 @@ _KINDS: Final = {
     ALARM: "alarm",
     MODES: "modes",
     WAITING: "waiting clients",
+    ORDER: "order",
 }
 
 
@@ -98,7 +100,7 @@ def _group(group: Group, *, whole: bool) -> dict[str, Any]:
         shown["ttl_ms"] = group.numbers[0]
     elif group.kind == DIGEST:
         shown |= {"index": group.numbers[0], "digest": f"{group.numbers[1]:016x}"}
-    if group.kind in {PLAIN, TXN, WATCH, ALARM, MODES, WAITING}:
+    if group.kind in {PLAIN, TXN, WATCH, ALARM, MODES, WAITING, ORDER}:
         commands = commands_in(group)
         kept = commands if whole else commands[:COMMANDS_SHOWN]
         shown |= {"count": len(commands), "commands": [_words(words, whole=whole) for words in kept]}

@@ -79,7 +79,7 @@ class Ours:
         return None
 
     def _order(self, group: Group) -> list[object]:
-        StateMachine.examine(group)
+        StateMachine().examine(group)
         if self.machine.index % SNAPSHOTS_EVERY:
             return self.machine.apply(self.machine.index + 1, header(1) + encode_group(group))
         before = b"".join(self.machine.dump())

@@ -52,4 +52,4 @@ def test_it_is_in_snapshots():
 def test_another_nodes_entry_is_looked_at_before_it_gets_into_the_log(commands):
     data = encode_command(commands) if commands else b""
     with pytest.raises(InvariantError):
-        StateMachine.examine(Group(MODES, 0, bool(commands), data))
+        StateMachine().examine(Group(MODES, 0, bool(commands), data))

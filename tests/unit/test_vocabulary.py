@@ -23,6 +23,7 @@ def test_only_what_is_new_needs_the_new_version():
     assert version_for([[b"SET", b"a", b"1"], [b"get", b"a"], [b"HgEt", b"a", b"b"]]) == 1
     for spelling in (b"SETBIT", b"setbit", b"SetBit"):
         assert version_for([[b"SET", b"a", b"1"], [spelling, b"a", b"0", b"1"]]) == 2
+    assert version_for([[b"SETBIT", b"a", b"0", b"1"], [b"json.set", b"a", b"$", b"1"]]) == 3
 
 
 def test_locks_of_redis_py_need_no_new_version():
@@ -59,7 +60,7 @@ def test_usual_commands_that_are_new_need_the_new_version():
     unseen.parsed = seen.parsed = None
     unseen.counts, seen.counts = found[2], {b"SET": 2}
     assert (version_of([seen]), version_of([seen, unseen])) == (1, 2)
-    [commands] = [StateMachine.examine(group) for group in groups(header(7, 2) + b"".join(plain(0, 2, [raw])))]
+    [commands] = [StateMachine().examine(group) for group in groups(header(7, 2) + b"".join(plain(0, 2, [raw])))]
     assert version_of([Ticket(commands, raw, 0)]) == 2
 
 

@@ -39,7 +39,7 @@ class Stage:
     def order(self, *groups: Group):
         entry = header(self.now_ms) + b"".join(map(encode_group, groups))
         for group in groups:
-            StateMachine.examine(group)
+            StateMachine().examine(group)
         return self.machine.apply(self.machine.index + 1, entry)
 
     def ask(
@@ -208,7 +208,7 @@ def test_replicas_that_differ_in_who_waits_find_out(stage: Stage) -> None:
 )
 def test_what_would_stop_every_replica_is_refused_before(words: list[bytes]) -> None:
     with pytest.raises(InvariantError, match="waiting clients"):
-        StateMachine.examine(Group(WAITING, 0, bool(words), encode_commands([words] if words else [])))
+        StateMachine().examine(Group(WAITING, 0, bool(words), encode_commands([words] if words else [])))
 
 
 def test_readers_take_nothing_and_wait_for_what_comes_after_they_asked(stage: Stage) -> None:

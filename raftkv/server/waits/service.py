@@ -8,8 +8,9 @@ from typing import Final
 
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
-from raftkv.machine.batch import VERSION, Group, encode_group, header
+from raftkv.machine.batch import Group, encode_group, header
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.vocabulary import GROUP_VERSIONS
 from raftkv.replicator import Applied
 from raftkv.server.clients import GroupTicket, Ticket
 from raftkv.server.waits.teller import Standing, Teller, node_of
@@ -46,7 +47,7 @@ class WaitingClients:
         self._submit(GroupTicket(group, [], 2, done))
 
     def _propose(self, group: Group, done: Applied) -> None:
-        entry = header(self._time.wall_ms(), VERSION) + encode_group(group)
+        entry = header(self._time.wall_ms(), GROUP_VERSIONS[group.kind]) + encode_group(group)
         self._raft.propose(entry, done)
 
     # ------------------------------------------------------------ events

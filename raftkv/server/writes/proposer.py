@@ -14,9 +14,9 @@ from raftkv.clock import Clock
 from raftkv.consensus.messages import ENTRY_BYTES_MAX
 from raftkv.errors import BusyError, RaftKVError
 from raftkv.machine.answers import Apart
-from raftkv.machine.batch import DIGEST, TICK, TXN, VERSION, WAITING, Group, encode_group, header, plain
+from raftkv.machine.batch import DIGEST, TICK, TXN, Group, encode_group, header, plain
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.vocabulary import UNSEEN, version_for
+from raftkv.machine.vocabulary import GROUP_VERSIONS, UNSEEN, version_for
 from raftkv.protocol.encoder import encode_commands
 from raftkv.replicator import Replicator
 from raftkv.server.clients import Accounting, Ticket, answer_apart
@@ -191,12 +191,11 @@ class _Answer:
 
 def version_of(tickets: Sequence[Ticket]) -> int:
     """Of an entry of these. Into the usual commands nobody has looked: what is known of them is which there are."""
+    least = max([GROUP_VERSIONS.get(one.group.kind, 1) for one in tickets if one.group is not None], default=1)
     if any(one.parsed is None and one.counts is not None and not UNSEEN.isdisjoint(one.counts) for one in tickets):
-        return VERSION
-    if any(one.group is not None and one.group.kind == WAITING for one in tickets):
-        return VERSION
+        least = max(least, 2)
     looked_at = [one for one in tickets if one.parsed and (one.group is None or one.group.kind <= TXN)]
-    return version_for(argv for one in looked_at for argv in one.commands) if looked_at else 1
+    return max(least, version_for(argv for one in looked_at for argv in one.commands)) if looked_at else least
 
 
 def _close(run: list[Ticket], parts: list[bytes], owners: list[list[Ticket]]) -> None:
