@@ -256,7 +256,7 @@ class DataDirectory:
         name = self._next_aside()
         target = join(self.path, name)
         self._files.make_dir(target)
-        _write_file(target, NOTES, notes, self._files)
+        write_file(target, NOTES, notes, self._files)
         _write_identity(target, old, self._files)
         former = dict.fromkeys((*old.repairs, old.disk_id))
         repairs = tuple(former)[-REPAIRS_MAX:]
@@ -344,10 +344,10 @@ def _check_or_create(path: str, wanted: Identity, files: Files) -> tuple[Identit
 
 
 def _write_identity(path: str, identity: Identity, files: Files) -> None:
-    _write_file(path, IDENTITY, _encode_identity(identity), files)
+    write_file(path, IDENTITY, _encode_identity(identity), files)
 
 
-def _write_file(path: str, name: str, content: bytes, files: Files) -> None:
+def write_file(path: str, name: str, content: bytes, files: Files) -> None:
     """Durable under its name, or not there."""
     part = join(path, name + ".part")
     file = files.open(part, create=True)

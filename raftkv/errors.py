@@ -87,6 +87,13 @@ class UnknownOutcomeError(RaftKVError):
     definite = False
 
 
+class PartialError(RaftKVError):
+    """A change is committed, and some members have not confirmed that it counts there."""
+
+    code = "PARTIAL"
+    definite = False
+
+
 class ForwardedError(RaftKVError):
     """An error that another node answered."""
 

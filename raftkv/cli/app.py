@@ -19,6 +19,7 @@ from chaos.run.command import app as chaos_app
 from chaos.sim.command import sim
 from chaos.toxiproxy.command import toxiproxy
 from raftkv.cli.archive import app as archive_app
+from raftkv.cli.audit import audit
 from raftkv.cli.backup import app as backup_app
 from raftkv.cli.cluster import app as cluster_app
 from raftkv.cli.diff import diff
@@ -29,6 +30,7 @@ from raftkv.cli.repair import repair
 from raftkv.cli.restore import restore
 from raftkv.cli.server import CONFIG, serve
 from raftkv.cli.snapshot import app as snapshot_app
+from raftkv.cli.users import app as users_app
 from raftkv.cli.wal import app as wal_app
 from raftkv.config import SETTINGS, Setting, load
 from raftkv.config_values import YesNo
@@ -155,6 +157,8 @@ def _dev(
 
 # ----------------------------------------------------------------------- cluster
 app.add_typer(cluster_app, name="cluster", rich_help_panel=USE)
+app.add_typer(users_app, name="user", rich_help_panel=USE)
+app.command("audit", rich_help_panel=USE)(audit)
 app.add_typer(archive_app, name="archive", rich_help_panel=KEEP)
 app.add_typer(backup_app, name="backup", rich_help_panel=KEEP)
 

@@ -6,7 +6,7 @@ import socket
 from typing import Final, Self
 
 from raftkv.cli.resp import ErrorText, Map, Parser, Push, Value, encode
-from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.errors import PartialError, RaftKVError, UnknownOutcomeError
 
 RECEIVE_SIZE: Final = 1024 * 1024
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -18,7 +18,7 @@ class ReplyError(RaftKVError):
     def __init__(self, text: str) -> None:
         code, _, message = text.partition(" ")
         super().__init__(message, code=code)
-        self.definite = code != UnknownOutcomeError.code
+        self.definite = code not in {UnknownOutcomeError.code, PartialError.code}
 
 
 class Connection:

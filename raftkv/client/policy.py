@@ -29,7 +29,7 @@ from typing import Any, Final, TypeAlias
 
 from raftkv.client.errors import ConnectionLostError, NoAnswerError, SessionExpiredError, WatchError
 from raftkv.client.nodes import STATUS, Nodes
-from raftkv.errors import AuthError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import AuthError, NodeStoppedError, NoLeaderError, PartialError, RaftKVError, UnknownOutcomeError
 from raftkv.protocol.decoder import ResponseError
 from raftkv.protocol.encoder import encode_commands
 
@@ -271,7 +271,9 @@ class Policy:
             hello += [b"AUTH", (options.username or "default").encode(), options.password.encode()]
         if options.client_name:
             hello += [b"SETNAME", options.client_name.encode()]
-        commands = [hello, [b"SELECT", str(options.db).encode()]]
+        commands = (
+            [hello, [b"SELECT", str(options.db).encode()]] if options.db else [hello]
+        )  # not every user may SELECT
         if options.reads not in {"linearizable", "token"}:
             commands.append([b"READ", *options.reads.encode().split()])
         commands.append(STATUS)
@@ -402,6 +404,8 @@ class Policy:
             self._lost(request, reply)
         elif code == "SESSIONEXPIRED" and request.session is not None:
             self._expired(request, reply)
+        elif code == PartialError.code:
+            request.finish(PartialError(reply.message))
         elif code in _NO_ACCESS:
             _not_let_in(request, AuthError(reply.message, code=code))
         else:

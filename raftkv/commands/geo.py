@@ -290,8 +290,9 @@ def geosearchstore(ctx: Context, argv: Argv) -> Reply:
 def keys_of_radius(argv: Argv) -> list[bytes]:
     """What is searched, and where it is stored."""
     start = 6 if argv[0].upper() == b"GEORADIUS" else 5
-    stores = [at + 1 for at in range(start, len(argv) - 1) if argv[at].upper() in (b"STORE", b"STOREDIST")]
-    return argv[1:2] + [argv[at] for at in stores[-1:]]
+    words = iter(argv[start:])  # a key is taken out of them: it may be called "store"
+    targets = [key for word in words if word.upper() in (b"STORE", b"STOREDIST") for key in islice(words, 1)]
+    return argv[1:2] + targets[-1:]
 
 
 def _georadius(ctx: Context, argv: Argv, *, by_member: bool, may_store: bool) -> Reply:

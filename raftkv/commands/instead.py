@@ -1,4 +1,4 @@
-"""What Redis has for its own replication, persistence, clusters and users, and what there is here instead."""
+"""What Redis has for its own replication, persistence and clusters, and what there is here instead."""
 
 from __future__ import annotations
 
@@ -18,8 +18,6 @@ _BY_REASON: Final = {
     _MEMBERS: "CLUSTER|MEET CLUSTER|FORGET CLUSTER|REPLICATE CLUSTER|RESET",
     _SLOTS: "CLUSTER|ADDSLOTS CLUSTER|ADDSLOTSRANGE CLUSTER|DELSLOTS CLUSTER|DELSLOTSRANGE CLUSTER|FLUSHSLOTS CLUSTER|SETSLOT",
     _EPOCHS: "CLUSTER|BUMPEPOCH CLUSTER|SET-CONFIG-EPOCH CLUSTER|SAVECONFIG CLUSTER|COUNT-FAILURE-REPORTS",
-    "there is one user, default, and requirepass is its password": "ACL|SETUSER ACL|DELUSER ACL|DRYRUN ACL|GENPASS ACL|LOAD "
-    "ACL|LOG ACL|SAVE",
     _MODULES: "MODULE|LOAD MODULE|LOADEX MODULE|UNLOAD",
 }
 INSTEAD: Final = {name.replace("|", " "): reason for reason, names in _BY_REASON.items() for name in names.split()}

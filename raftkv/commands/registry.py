@@ -32,6 +32,20 @@ class Gate(Protocol):
         ...
 
 
+class Caller(Protocol):
+    """For whom a script runs, where that is somebody who may not do everything."""
+
+    def may(self, called: Command, argv: Argv) -> bool:
+        """Whether the script may call this."""
+        ...
+
+    def check(self, context: Context, called: Command, argv: Argv) -> None:
+        """Raise CommandError unless it may."""
+        ...
+
+
+Refused: TypeAlias = Callable[[bytes, str, bytes], object]
+"""Called with the caller of a script, whether a command, a key or a channel was refused to it, and which."""
 Publish: TypeAlias = Callable[[bytes, bytes, bytes], object]
 """Called with PUBLISH or SPUBLISH, the channel and the message."""
 
@@ -52,6 +66,8 @@ class Context:
 
     publish: Publish | None = None
     """Tells subscribers what a script publishes."""
+    refused: Refused | None = None
+    caller: Caller | None = None
 
     @property
     def db(self) -> Database:
@@ -134,12 +150,16 @@ class Command:
         """``CLUSTER INFO`` or ``GET``."""
         return f"{self.parent} {self.name}" if self.parent else self.name
 
+    @property
+    def wire_name(self) -> str:
+        """``cluster|info`` or ``get``: how COMMAND, INFO and ACL call it."""
+        return self.full_name.lower().replace(" ", "|")
+
     def check_arity(self, argv: Sequence[bytes]) -> None:
         """Raise Redis' arity error when ``argv`` (with the name) has a wrong number of words."""
         count = len(argv)
         if (count != self.arity) if self.arity >= 0 else (count < -self.arity):
-            name = f"{self.parent}|{self.name}" if self.parent else self.name
-            msg = f"wrong number of arguments for '{name.lower()}' command"
+            msg = f"wrong number of arguments for '{self.wire_name}' command"
             raise CommandError(msg)
 
     def keys_of(self, argv: Argv) -> list[bytes]:
@@ -154,10 +174,10 @@ class Command:
 
     def categories(self) -> list[str]:
         """ACL categories without ``@``, sorted, derived from flags and group as Redis does."""
-        found = set(_CATEGORIES.get(self.name, (_GROUP_CATEGORY.get(self.group, self.group),))) - {""}
+        found = set(_CATEGORIES.get(self.parent or self.name, (_GROUP_CATEGORY.get(self.group, self.group),))) - {""}
         if "write" in self.flags:
             found.add("write")
-        if "readonly" in self.flags and self.group != "scripting":
+        if "readonly" in self.flags and self.group not in {"scripting", "cluster"}:
             found.add("read")
         for flag in ("admin", "pubsub", "blocking", "fast"):
             if flag in self.flags:
@@ -171,8 +191,15 @@ class Command:
         return sorted(found)
 
 
-_CATEGORIES: Final = dict.fromkeys(("SORT", "SORT_RO"), ("list", "set", "sortedset"))
-"""Of those that are for several types."""
+_CATEGORIES: Final[dict[str, tuple[str, ...]]] = {
+    **dict.fromkeys(("SORT", "SORT_RO"), ("list", "set", "sortedset")),
+    **dict.fromkeys(("ASKING", "COMMAND", "READONLY", "READWRITE"), ("connection",)),
+    **dict.fromkeys(("DBSIZE", "FLUSHALL", "FLUSHDB"), ("keyspace",)),
+    **dict.fromkeys(("LASTSAVE", "ROLE"), ("admin",)),
+    "SWAPDB": ("keyspace", "dangerous"),
+    "RAFT.WATCH": ("read",),
+}
+"""Of those whose group does not say it."""
 _GROUP_CATEGORY: Final = {
     "sorted-set": "sortedset",
     "generic": "keyspace",
@@ -292,3 +319,8 @@ def _unknown(argv: Argv) -> str:
 def all_commands() -> list[Command]:
     """Every top-level command once, by name."""
     return sorted({id(one): one for one in TABLE.values()}.values(), key=lambda one: one.name)
+
+
+def all_categories() -> set[str]:
+    """Those of any command."""
+    return {name for one in all_commands() for found in (one, *one.subcommands.values()) for name in found.categories()}

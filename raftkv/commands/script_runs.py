@@ -40,7 +40,7 @@ class ScriptRuns:
     """Of one library: runs its scripts."""
 
     def __init__(self) -> None:
-        self.engine = Engine(self._call, _known, _say)
+        self.engine = Engine(self._call, self._may, _say)
         self._scripts: dict[bytes, Script] = {}
         self._direct = {
             name: (one.function, one.arity, one.write)
@@ -81,13 +81,16 @@ class ScriptRuns:
 
     def _call(self, argv: Argv) -> Reply:
         """`redis.call`. Raises CommandError."""
+        ctx = self._ctx
+        if ctx.caller is not None and argv[0] != SEED:
+            ctx.caller.check(ctx, _declared(argv), argv)
         found = self._direct.get(argv[0])
         if found is None:
             special = _SPECIAL.get(argv[0].upper())
             if special is not None:
                 if special is _publish and self._reads:
                     raise CommandError(WRITES_REFUSED)
-                return special(self._ctx, argv)
+                return special(ctx, argv)
             command = _find(argv)
             found = command.function, command.arity, command.write
         function, arity, writes = found
@@ -96,8 +99,17 @@ class ScriptRuns:
             raise CommandError("Wrong number of args calling Redis command from script")
         if self._reads and writes:
             raise CommandError(WRITES_REFUSED)
-        ctx = self._ctx
         return function(ctx, argv) if ctx.gate is None else ctx.gate.run(ctx, (argv,))[0]
+
+    def _may(self, argv: Argv) -> int | None:
+        """`redis.acl_check_cmd`: 1 or 0; None for what is no command."""
+        if not _known(argv[0]):
+            return None
+        caller = self._ctx.caller
+        try:
+            return int(caller is None or caller.may(_declared(argv), argv))
+        except CommandError:
+            return 0
 
 
 def runs_of(library: Library) -> ScriptRuns:
@@ -154,7 +166,7 @@ def _find(argv: Argv) -> Command:
     name = argv[0].upper()
     if not _known(name):
         raise CommandError("Unknown Redis command called from script")
-    command = None if name in _REFUSED else TABLE[name]
+    command = None if name in _REFUSED else TABLE.get(name)
     if command is not None and command.subcommands:
         if len(argv) < 2:
             raise CommandError("Wrong number of args calling Redis command from script")
@@ -163,6 +175,13 @@ def _find(argv: Argv) -> Command:
             raise CommandError("Unknown Redis command called from script")
     if command is None or command.scope != "data" or "noscript" in command.flags:
         raise CommandError("This Redis command is not allowed from script")
+    return command
+
+
+def _declared(argv: Argv) -> Command:
+    """What a script calls, for whoever judges it. Raises CommandError unless it could run."""
+    command = STAND_INS.get(argv[0].upper()) or _find(argv)
+    _exactly(argv, abs(command.arity), command.arity if command.arity > 0 else len(argv))
     return command
 
 
@@ -219,3 +238,13 @@ _SPECIAL: Final = {
     SEED: _seed,
 }
 """Commands of a connection or a node that mean something in a script. The time is the log entry's."""
+STAND_INS: Final = {
+    name.encode(): Command(name, _SPECIAL[name.encode()], -1, frozenset(flags.split()), (0, 0, 0), group, "", "")
+    for names, flags, group in (
+        ("PUBLISH SPUBLISH", "pubsub fast", "pubsub"),
+        ("SELECT PING ECHO", "fast", "connection"),
+        ("TIME", "fast", "server"),
+    )
+    for name in names.split()
+}
+"""Their names and categories: the real declarations are the server's, which a tool that replays a log does not have."""

@@ -76,14 +76,21 @@ def _parse(words: Argv, *, may_store: bool) -> _Options:
 
 def keys_of_sort(argv: Argv) -> list[bytes]:
     """What is sorted, and where it is stored. What BY and GET find is known only from the elements."""
-    target: list[bytes] = []
+    return argv[1:2] + [value for word, value in _given(argv) if word == b"STORE"][-1:]
+
+
+def looks_at_other_keys(argv: Argv) -> bool:
+    """Whether BY or GET make keys of the elements."""
+    return any(word in {b"BY", b"GET"} and b"*" in value for word, value in _given(argv))
+
+
+def _given(argv: Argv) -> Iterator[tuple[bytes, bytes]]:
+    """Each option with the word behind it."""
     at = 2
-    while at < len(argv):
+    while at < len(argv) - 1:
         word = argv[at].upper()
-        if word == b"STORE":
-            target = argv[at + 1 : at + 2] or target
-        at += 1 + _WORDS.get(word, 0) * (word != b"STORE")
-    return argv[1:2] + target
+        yield word, argv[at + 1]
+        at += 1 + _WORDS.get(word, 0)
 
 
 def _lookup(db: Database, pattern: bytes) -> Lookup:

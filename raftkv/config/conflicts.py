@@ -19,13 +19,19 @@ def conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
     yield from _address_conflicts(settings)
     listens = {name: split_address(getattr(settings, name)) for name in ("listen", "peer_listen", "http_listen")}
     missing = [name for name in ("requirepass", "peer_secret") if not getattr(settings, name)]
+    if settings.admin_password:
+        missing = [name for name in missing if name != "requirepass"]
+    elif settings.reset_admin:
+        yield ("reset_admin", "admin_password"), "reset_admin needs the new password in admin_password"
+    if settings.admin_password and is_loopback(listens["peer_listen"][0]):
+        missing = []  # a single container: no peer comes from elsewhere
     for name, (host, _) in listens.items():
         if missing and not settings.insecure and not is_loopback(host):
             yield (
                 (name, *missing),
                 (
                     f"{name} is reachable from other machines ({host}), which needs {' and '.join(missing)}; "
-                    f"set them (or their ..._file), listen on 127.0.0.1, or accept the risk with insecure"
+                    f"set them (or their ..._file; admin_password does for requirepass), listen on 127.0.0.1, or accept the risk with insecure"
                 ),
             )
     if settings.redirect == "moved" and not settings.cluster_enabled:

@@ -149,10 +149,22 @@ class Declared:
     # -- Security
     requirepass: Secret = _setting(Secret(""), Password(), "Password that clients give with AUTH.", runtime=True)
     requirepass_file: Path | None = _setting(None, Location(optional=True), "File that holds requirepass.")
+    admin_password: Secret = _setting(
+        Secret(""), Password(),
+        "A cluster that never had users gets the user admin with this password. Nobody is let in without a password then.",
+    )  # fmt: skip
+    admin_password_file: Path | None = _setting(None, Location(optional=True), "File that holds admin_password.")
+    reset_admin: bool = _setting(
+        False, YesNo(), "Make the user admin anew at this start, with admin_password: for who is locked out."
+    )
+    aclfile: Path | None = _setting(
+        None, Location(optional=True), "File of ACL LOAD and ACL SAVE. A cluster that never had users gets those in it."
+    )
+    acllog_max_len: int = _setting(128, Integer(0, 1_000_000), "Entries that ACL LOG keeps.", runtime=True)
     peer_secret: Secret = _setting(Secret(""), Password(), "Secret that nodes prove to each other; same on every node.")
     peer_secret_file: Path | None = _setting(None, Location(optional=True), "File that holds peer_secret.")
     insecure: bool = _setting(
-        False, YesNo(), "Allow addresses that are not loopback without requirepass and peer_secret."
+        False, YesNo(), "Allow addresses that are not loopback without a password for clients and peer_secret."
     )
 
     # -- Clients

@@ -78,12 +78,12 @@ static PyObject *scan(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssi
 {
     Py_buffer data;
     Py_ssize_t word_bytes_max;
-    int counts[COUNT] = {0}, count = 0, kind = HERE;
+    int counts[COUNT] = {0}, count = 0, kind = HERE, allowed;
     const char *p, *end;
     const Command *command = NULL;
-    PyObject *found;
-    if (nargs != 2) {
-        PyErr_SetString(PyExc_TypeError, "scan(data, word_bytes_max)");
+    PyObject *found, *permit = nargs == 3 ? args[2] : NULL;
+    if (nargs != 2 && nargs != 3) {
+        PyErr_SetString(PyExc_TypeError, "scan(data, word_bytes_max, permit=None)");
         return NULL;
     }
     word_bytes_max = PyLong_AsSsize_t(args[1]);
@@ -93,18 +93,20 @@ static PyObject *scan(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssi
     end = p + data.len;
     while (p < end && read_ping(&p, end))
         count++;
-    while (p < end) {
+    allowed = !count || permits(permit, name_ping, NULL, 0);
+    while (allowed && p < end) {
         Word words[WORDS_MAX];
         int given;
         command = count && kind == HERE ? NULL : read_command(&p, end, word_bytes_max, words, &given);
         if (!command)
             break;
+        allowed = permits(permit, names[command - COMMANDS], words, given);
         counts[command - COMMANDS]++;
         kind = command->writes ? WRITE : Py_MAX(kind, READ);
         count++;
     }
     PyBuffer_Release(&data);
-    if (!count || p < end)
+    if (!allowed || !count || p < end)
         Py_RETURN_NONE;
     if (kind == HERE)
         return Py_BuildValue("(ii{y:i}y)", count, kind, "PING", count, "PING");
@@ -369,6 +371,8 @@ static int constants_begin(void)
     for (size_t i = 0; i < sizeof methods / sizeof methods[0]; i++)
         if (!(*methods[i].place = PyUnicode_InternFromString(methods[i].text)))
             return 0;
+    if (!(name_ping = PyBytes_FromString("PING")))
+        return 0;
     return (deque_type = attribute_of("collections", "deque")) && (heappush = attribute_of("heapq", "heappush"));
 }
 

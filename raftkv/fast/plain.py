@@ -88,9 +88,15 @@ HERE: Final = 0
 READ: Final = 1
 WRITE: Final = 2
 
+Permit: TypeAlias = dict[bytes, tuple[int, tuple[bytes, ...]]]
+"""The commands that a client may send, by name in capitals: how far apart their keys stand (0: only the first argument is
+one), and with what these must begin."""
 
-def scan(_data: Buffer, _word_bytes_max: int) -> tuple[int, int, dict[bytes, int], bytes] | None:
-    """What a pipeline is if it is nothing but commands that :func:`run` knows, whole and canonical.
+
+def scan(
+    _data: Buffer, _word_bytes_max: int, _permit: Permit | None = None
+) -> tuple[int, int, dict[bytes, int], bytes] | None:
+    """What a pipeline is if it is nothing but commands that :func:`run` knows, whole, canonical and permitted.
 
     Number of commands, their kind, number by name (in capitals), name of the last. The kind is WRITE if any of them
     writes, else READ; HERE means that all are PING, which needs no state and may also be a line. None for everything
@@ -167,13 +173,15 @@ class Seat:
     """What :func:`take` and :func:`answer` have to know of a client."""
 
     __slots__ = (
-        "clear", "commands", "lane", "last_command", "last_interaction", "owner", "socket", "under_way", "waits",
+        "clear", "commands", "lane", "last_command", "last_interaction", "owner", "permit", "socket", "under_way", "waits",
     )  # fmt: skip
 
     owner: Any
     """Its connection."""
     lane: Lane | None
     """Where a single command may go at once, while nothing else is under way. Lanes are compared by identity."""
+    permit: Permit | None
+    """None: it may do everything."""
     commands: int
     """How many it has sent,"""
     last_command: bytes | str | None
@@ -191,7 +199,7 @@ class Seat:
 
     def __new__(cls, *_: Any, **__: Any) -> Self:
         seat = super().__new__(cls)
-        seat.owner = seat.lane = seat.last_command = None
+        seat.owner = seat.lane = seat.permit = seat.last_command = None
         seat.commands, seat.last_interaction, seat.socket = 0, 0.0, -1
         seat.under_way = seat.waits = False
         seat.clear = True

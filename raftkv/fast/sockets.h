@@ -3,7 +3,7 @@
 #ifndef RAFTKV_SOCKETS_H
 #define RAFTKV_SOCKETS_H
 
-#include "commands.h"
+#include "permits.h"
 
 #include <errno.h>
 #include <structmember.h>
@@ -18,7 +18,7 @@ enum {
 /* ---------------------------------------------------------------- seats */
 typedef struct {
     PyObject_HEAD
-    PyObject *owner, *lane, *last_command;
+    PyObject *owner, *lane, *permit, *last_command;
     long long commands;
     double last_interaction;
     int socket;
@@ -39,6 +39,7 @@ static int seat_traverse(Seat *seat, visitproc visit, void *arg)
 {
     Py_VISIT(seat->owner);
     Py_VISIT(seat->lane);
+    Py_VISIT(seat->permit);
     Py_VISIT(seat->last_command);
     return 0;
 }
@@ -47,6 +48,7 @@ static int seat_clear(Seat *seat)
 {
     Py_CLEAR(seat->owner);
     Py_CLEAR(seat->lane);
+    Py_CLEAR(seat->permit);
     Py_CLEAR(seat->last_command);
     return 0;
 }
@@ -61,6 +63,7 @@ static void seat_dealloc(Seat *seat)
 static PyMemberDef SEAT_MEMBERS[] = {
     {"owner", T_OBJECT, offsetof(Seat, owner), 0, NULL},
     {"lane", T_OBJECT, offsetof(Seat, lane), 0, NULL},
+    {"permit", T_OBJECT, offsetof(Seat, permit), 0, NULL},
     {"last_command", T_OBJECT, offsetof(Seat, last_command), 0, NULL},
     {"commands", T_LONGLONG, offsetof(Seat, commands), 0, NULL},
     {"last_interaction", T_DOUBLE, offsetof(Seat, last_interaction), 0, NULL},
@@ -140,7 +143,7 @@ static Crowd *way_of(Sorting *all, const Seat *seat, const char *data, Py_ssize_
     if (!all->direct || !seat->lane || !PyTuple_CheckExact(seat->lane) || seat->under_way)
         return NULL;
     *command = read_command(&at, data + size, all->word_bytes_max, words, &given);
-    if (!*command || at != data + size)
+    if (!*command || at != data + size || !permits(seat->permit, names[*command - COMMANDS], words, given))
         return NULL;
     writes = (*command)->writes != 0;
     /* (database, RESP version, whether writes may go there) */

@@ -44,7 +44,7 @@ _USUAL: Final = {
     for name, event in (one.split(":") for one in text.split())
 }
 _SILENT: Final = frozenset(
-    b"EVAL EVALSHA FCALL FLUSHALL FLUSHDB PFDEBUG SWAPDB XACK XAUTOCLAIM XCLAIM XREADGROUP".split()
+    b"EVAL EVALSHA FCALL FLUSHALL FLUSHDB PFDEBUG RAFT.AS SWAPDB XACK XAUTOCLAIM XCLAIM XREADGROUP".split()
 )
 """In scripts, each command tells by itself. Redis tells of consumers that the last three make, and of what XADD trims; that
 does not follow from the command."""

@@ -11,9 +11,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from random import Random
 from typing import Final, TypeAlias
 
-import raftkv.commands  # noqa: F401 -- fills the table
+import raftkv.access.scripts
+import raftkv.commands  # noqa: F401 -- both fill the table
 from raftkv.commands.args import parse_int
-from raftkv.commands.registry import Argv, Context, Publish
+from raftkv.commands.registry import Argv, Context, Publish, Refused
 from raftkv.errors import CommandError, InvariantError
 from raftkv.fast import scan
 from raftkv.machine.alarms import Alarm, Alarms, check, first_denied
@@ -42,6 +43,7 @@ from raftkv.machine.modes import check as modes_of
 from raftkv.machine.parts import Part, addressed
 from raftkv.machine.runner import Observer, Runner
 from raftkv.machine.sessions import Session, Sessions
+from raftkv.machine.users import USERS, Users
 from raftkv.machine.vocabulary import UNSEEN
 from raftkv.machine.waiting import Waiting
 from raftkv.machine.waiting import check as check_waiting
@@ -96,7 +98,9 @@ class StateMachine:
         """Called when there are more of them."""
         self.publish: Publish | None = None
         """Tells this node's subscribers what scripts publish: every node runs them."""
-        self.parts: dict[bytes, Part] = {}
+        self.refused: Refused | None = None
+        self.users = Users()
+        self.parts: dict[bytes, Part] = {USERS: self.users}
         self._answers_all = answers_all
         self._prepared: dict[int, tuple[bytes, Sequence[Sequence[Asker]]]] = {}
 
@@ -138,7 +142,7 @@ class StateMachine:
         # Another copy of an entry that was prepared here may have to be answered, too.
         answers = self._answers_all or bool(self._prepared)
         gate = None if self.refusal is None and not self.runner.observers else self.runner
-        context = Context(self.keyspace, 0, index, None, gate, entry[1], self.publish)
+        context = Context(self.keyspace, 0, index, None, gate, entry[1], self.publish, self.refused)
         if self.runner.serve is not None:
             self.runner.serve(context)  # whose key has expired
         results: list[GroupResult] = []
@@ -298,7 +302,9 @@ class StateMachine:
         """
         self.keyspace.now_ms = max(self.stamp_ms, now_ms)
         self.keyspace.met_ms = 0
-        return Context(self.keyspace, 0, self.index, rng, None if self.refusal is None else self.runner)
+        return Context(
+            self.keyspace, 0, self.index, rng, None if self.refusal is None else self.runner, refused=self.refused
+        )
 
     def run(self, context: Context, database: int, commands: Sequence[Argv]) -> list[Reply]:
         """Run commands that do not write, on the state as it is."""

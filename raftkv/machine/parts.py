@@ -33,7 +33,7 @@ class Part(Protocol):
         """For a snapshot; empty while it holds nothing."""
         ...
 
-    def restore(self, packed: bytes, keyspace: Keyspace) -> None:
+    def restore(self, packed: bytes, keyspace: Keyspace, /) -> None:
         """Become what :meth:`packed` answered, beside these keys. Raises InvariantError when it is damaged."""
         ...
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 FEW: Final = 4
 """So many parsed commands gain nothing by going back to their bytes."""
-_SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL eval evalsha fcall".split())
+_SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS eval evalsha fcall".split())
 """Nor do these, however many."""
 
 

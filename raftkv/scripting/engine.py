@@ -133,10 +133,10 @@ class _State:
 class Engine:
     """Of one state machine."""
 
-    def __init__(self, call: Call, knows: Callable[[bytes], bool], log: Log) -> None:
-        """``knows`` tells whether there is a command of a name; ``log`` gets what scripts say, by Redis' levels."""
+    def __init__(self, call: Call, may: Callable[[list[bytes]], int | None], log: Log) -> None:
+        """``may`` tells whether a command is allowed (None: there is none); ``log`` gets what scripts say, by Redis' levels."""
         self._call = call
-        self._knows = knows
+        self._may = may
         self._log = log
         self._shared: _State | None = None
         self._runs = 0
@@ -179,7 +179,8 @@ class Engine:
         if words[0] not in _OWN:
             return into(self._again.popleft(), self._resp, self._table)
         if words[0] == b"\0known":
-            return self._knows(words[1])
+            allowed = self._may(list(words[1:]))
+            return False if allowed is None else allowed
         if words[0] == b"\0resp":
             self._resp = int(words[1])
         elif not (self._again or self._again_silently):

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from raftkv.clock import Clock
-from raftkv.commands.registry import Argv
+from raftkv.commands.registry import Argv, Command
 from raftkv.config import Settings
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Applied, Replicator
+from raftkv.server.access import Guard, Registrar
 from raftkv.server.clients import Accounting, Client, ClientRegistry
 from raftkv.server.disk import Archiver, Backups, DiskState, Saves
 from raftkv.server.feed import Feed
@@ -38,6 +39,10 @@ class Node(Protocol):
 
     machine: StateMachine
     clients: ClientRegistry
+    guard: Guard
+    """Who may do what."""
+    registrar: Registrar
+    """Changes that."""
     metrics: Metrics
     slowlog: Slowlog
     account: Accounting
@@ -125,6 +130,10 @@ class ServerContext:
     client: Client
     may_block: bool = True
     """False inside a transaction, and when the client has closed its half: what would wait answers at once."""
+
+    def run(self, command: Command, argv: Argv) -> Any:
+        """The reply to a command of the server, or what gives it later; the audit trail hears of it."""
+        return self.node.guard.trail.run(self.client, command, argv, lambda: command.function(self, argv))
 
     def numbered(self, database: bytes) -> bytes:
         """The number of a database that is called by its name; anything else as it is."""

@@ -17,6 +17,7 @@ from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
 from raftkv.replicator import Applied
+from raftkv.server.access import Beginning, Guard, Registrar
 from raftkv.server.clients import Accounting, ClientRegistry, GroupTicket, Ticket
 from raftkv.server.commands.sentinel import tell_of_master
 from raftkv.server.connections import Connection, Door, Feeder, Inlet, Routing
@@ -80,6 +81,8 @@ class ServerNode:
         disk: Disk,
         eventual: Saved | None,
         recovery: Progress,
+        guard: Guard,
+        beginning: Beginning,
     ) -> None:
         """``disk`` is the node's to close from now on; ``recovery`` is in its last phase, which ends here."""
         self.settings = settings
@@ -90,6 +93,7 @@ class ServerNode:
         self.run_id = secrets.token_hex(20)
         self.clients_max = self._limit_clients(settings.maxclients)
         self.clients = clients
+        self.guard = guard
         self.metrics = metrics
         self.slowlog = Slowlog(settings.slowlog_max_len, settings.slowlog_log_slower_than)
         self.account = Accounting(clock, metrics, self.slowlog)
@@ -119,13 +123,10 @@ class ServerNode:
         self.routing = Routing(settings, clock, raft, machine, self.client_address)
         self.inlet: Feeder = Inlet(self)
 
-        begun_s = int(clock.wall_ms() / 1000 - (clock.monotonic() - self.started))
         self._make_messengers()
-        self.saves = Saves(raft, clock, begun_s)
-        self.backups = Backups(clock.monotonic)
-        self.replicas = Replicas(self.run_id, raft, machine, clock, self.log, self._views)
-        self.archiver = make_archiver(settings, raft, clock, self.log, loop.call_soon_threadsafe)
+        self._make_copiers()
         self.calls = PeerCalls(raft, clock, self.saves.begin_compaction, request_s=request_s)
+        self.registrar = Registrar(guard, beginning, machine.users, raft, self.calls, self.forwarder.submit, self.log)
         self.partings = Partings(
             self.calls, clock, lambda member: bool(machine.eventual) and raft.speaks(member, PARTING)
         )
@@ -149,11 +150,21 @@ class ServerNode:
         past = Past(raft.replica, Path(self._directory.snapshot_path), self.settings.archive_dir)
         self.feed = Feed(raft, machine, past, lambda: self.settings, self.clock.monotonic)
 
+    def _make_copiers(self) -> None:
+        """All that makes copies of the data."""
+        settings, raft, machine, clock, loop = self.settings, self.raft, self.machine, self.clock, self._loop
+        begun_s = int(clock.wall_ms() / 1000 - (clock.monotonic() - self.started))
+        self.saves = Saves(raft, clock, begun_s)
+        self.backups = Backups(clock.monotonic)
+        self.replicas = Replicas(self.run_id, raft, machine, clock, self.log, self._views)
+        self.archiver = make_archiver(settings, raft, clock, self.log, loop.call_soon_threadsafe)
+
     def _hear(self) -> None:
         """Of what happens in the layers below."""
         raft, machine, metrics = self.raft, self.machine, self.metrics
         machine.on_modes = self._on_modes
         machine.publish = self.pubsub.published_here
+        machine.refused = self.guard.refused_in_script
         metrics.raft_events = raft.replica.core.counters
         raft.replica.on_applied = metrics.apply_seconds.observe
         machine.audit.on_digest = self._on_digest
@@ -162,7 +173,7 @@ class ServerNode:
         raft.on_link += [
             self.forwarder.on_link, self.calls.on_link, self.pubsub.others.on_link, self._waiting.on_link,
         ]  # fmt: skip
-        raft.on_leader_change.append(self._on_leader_change)
+        raft.on_leader_change += [self.registrar.on_leader_change, self._on_leader_change]
         raft.on_snapshot.append(self._on_snapshot)
         raft.on_received.append(self.saves.received)
 
@@ -190,6 +201,7 @@ class ServerNode:
         if self._housekeeper is not None:
             self._housekeeper.cancel()
         self._care.watch.stop()
+        self.registrar.stop()
         if self.raft.replica.stall.stalled:
             end_soon()  # closing the log would wait for the disk
         if self.raft.is_leader and not self.raft.replica.core.alone:
@@ -241,6 +253,7 @@ class ServerNode:
         self._close_idle(now)
         self._care.look_at_syncs(now)
         self._replay.step()
+        self.registrar.step()
         self._ticker.step()
         self._waiting.step()
         self.feed.step(now)
@@ -373,7 +386,7 @@ class ServerNode:
         if settings.maxclients != self.settings.maxclients:
             self.clients_max = self._limit_clients(settings.maxclients)
         sizes = (self.settings.proto_max_bulk_len, self.settings.client_output_buffer_limit)
-        self.settings = self._care.settings = settings
+        self.settings = self._care.settings = self.guard.settings = settings
         self.slowlog.max_len = settings.slowlog_max_len
         self.slowlog.threshold_us = settings.slowlog_log_slower_than
         self.metrics.slow_syncs.bound_s = settings.disk_slow_ms / 1000

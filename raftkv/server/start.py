@@ -24,6 +24,7 @@ from raftkv.clock import Clock, SystemClock
 from raftkv.config import Settings
 from raftkv.config_values import listening_hosts, split_address
 from raftkv.errors import RaftKVError
+from raftkv.server.access import Guard, begin
 from raftkv.server.clients import ClientRegistry
 from raftkv.server.connections import Door
 from raftkv.server.disk import ANSWER_S, EXIT_DISK, Disk, is_disk_error, open_disk
@@ -74,7 +75,9 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
         loop.add_signal_handler(number, stop.set)
     clock = SystemClock()
     progress, metrics, clients = Progress(clock.monotonic), Metrics(), ClientRegistry()
-    door, http = Door(settings, clients, metrics, progress), HttpServer(settings.http_listen)
+    guard, beginning = Guard(settings, clock, clients, metrics), begin(settings)
+    guard.adopt(beginning.known.users | beginning.founders)
+    door, http = Door(settings, clients, metrics, progress, guard), HttpServer(settings.http_listen)
     terminal = sys.stderr if sys.stderr.isatty() else None
     teller = asyncio.create_task(tell_progress(progress, logs.get_logger("raftkv.server"), terminal))
     try:
@@ -84,7 +87,10 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
         if found is None:
             return EXIT_STOPPED
         return await _run_node(
-            ServerNode(settings, directory, clock, metrics, clients, *found, progress), door, http, stop
+            ServerNode(settings, directory, clock, metrics, clients, *found, progress, guard, beginning),
+            door,
+            http,
+            stop,
         )
     finally:
         teller.cancel()

@@ -36,6 +36,8 @@ from persistence.inspect import records
 from persistence.records import ENTRY, KIND_NAMES
 from persistence.snapshots import SnapshotMeta, SnapshotStore
 from persistence.wal import Log, LogOptions
+from raftkv.access.rules import line_of
+from raftkv.access.users import Selector, User
 from raftkv.commands.registry import Context
 from raftkv.consensus.configuration import Configuration, Member, wrap
 from raftkv.eventual.operations import encode
@@ -61,11 +63,13 @@ from raftkv.machine.batch import (
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.modes import modes_group
 from raftkv.machine.summary import StateSummary
+from raftkv.machine.users import Roster, change_group
 from raftkv.machine.waiting import asking
 from raftkv.offline.entries import explain, members
 from raftkv.offline.snapshot import as_json
 from raftkv.offline.state import load_snapshot
 from raftkv.protocol.encoder import encode_command, encode_commands
+from raftkv.server.access import files
 
 HERE = Path(__file__).parent
 STAMP_MS = 1_700_000_000_000
@@ -101,6 +105,11 @@ STREAM = (
 )  # fmt: skip
 LIBRARY = b"#!lua name=lib\nredis.register_function('answer', function() return 42 end)"
 SCRIPTS = ([b"SCRIPT", b"LOAD", b"return 1"], [b"EVAL", b"return 2", b"0"], [b"FUNCTION", b"LOAD", LIBRARY])
+ADA = User(
+    enabled=True, passwords=(b"0" * 64, b"scrypt:15:%b:%b" % (b"1" * 32, b"2" * 64)), secret=b"secret",
+    selectors=(Selector((b"+@all", b"-del"), ((b"a*", 3), (b"b?", 1)), (b"news",)), Selector()),
+)  # fmt: skip
+NEW_USERS = change_group(Roster(), "admin@h:1", {"ada": ADA, "zoë": User(nopass=True)})
 
 
 def together(*commands: list[bytes]) -> Group:
@@ -192,6 +201,10 @@ def write_entries(path: Path) -> None:
 
 def write_batch(path: Path, version: int) -> None:
     """One entry of commands. The versions differ in which there may be."""
+    if version == 3:
+        script = [b"RAFT.AS", b"~a* resetchannels -@all +get", b"0123:7", b"EVAL", b"return 1", b"0"]
+        path.write_bytes(header(STAMP_MS, 3) + encode_group(together(script)) + encode_group(NEW_USERS))
+        return
     words = [b"SET", b"text", b"value"] if version == 1 else [b"SETBIT", b"bits", b"7", b"1"]
     path.write_bytes(header(STAMP_MS, version) + b"".join(plain(0, 1, [encode_command(words)])))
 
@@ -250,7 +263,7 @@ def read_snapshot(path: Path) -> Any:
     ]
     scripts, functions = machine.keyspace.library.state()
     found = {
-        "eventual": list(machine.eventual), "waiting": waiting,
+        "eventual": list(machine.eventual), "waiting": waiting, "users": _users(machine.users.roster),
         "scripts": [[name.decode(), text.decode(), passes] for name, text, passes in scripts],
         "functions": [[name.decode(), text.decode()] for name, text in functions],
     }  # fmt: skip
@@ -265,6 +278,10 @@ def read_snapshot(path: Path) -> Any:
         "alarms": [list(one) for one in machine.alarms.standing],
         "keys": list(as_json(loaded.keyspace)),
     } | {name: value for name, value in found.items() if value}
+
+
+def _users(roster: Roster) -> Any:
+    return [[roster.revision, line_of(name, one).decode(), one.secret.hex()] for name, one in roster.users.items()]
 
 
 def read_identity(path: Path) -> Any:
@@ -317,6 +334,7 @@ def _plain(value: Any) -> Any:
 
 READERS = {
     "eventual": read_eventual,
+    "users": lambda path: _users(files.read_copy(path)),
     "log": read_log,
     "snapshot": read_snapshot,
     "identity": read_identity,
@@ -340,7 +358,7 @@ def current() -> Iterator[tuple[str, Any]]:
     room = Group(ALARM, 0, 1, encode_command([b"CLEAR", b"n2", b"NOSPACE"]))
     waits = asking(b"n1/0123", 7, 1, 1500, 0, [b"BLPOP", b"queue", b"other", b"1.5"])
     taken = asking(b"n1/0123", 8, 3, 0, 0, [b"BRPOP", b"list", b"0"])
-    for more in ([modes_group([5])], [modes_group([5]), room, together(*SCRIPTS), waits, taken]):
+    for more in ([modes_group([5])], [modes_group([5]), room, together(*SCRIPTS), waits, taken], [NEW_USERS]):
         version = state_version(state(*more))
         name = f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{version}"
         yield name, lambda path, more=more: write_snapshot(path, *more)
@@ -351,6 +369,7 @@ def current() -> Iterator[tuple[str, Any]]:
     kinds = ("1", "1-log", "1-moving", "1-without-disk", str(persistence.directory.FORMAT_VERSION), "2-aside")
     for kind in kinds:
         yield f"identity-{kind}", lambda path, one=kind: write_identity(path, one)
+    yield f"users-{files.VERSION}", lambda path: files.write_copy(path, Roster(7, {"ada": ADA}))
     yield f"backup-{persistence.backup.FORMAT_VERSION}", write_backup
     yield f"entries-{persistence.entries.FORMAT_VERSION}", write_entries
     for version in range(1, raftkv.machine.batch.VERSION + 1):

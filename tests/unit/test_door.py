@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import suppress
+from unittest import mock
 
 import pytest
 
 import raftkv.server.commands  # noqa: F401 -- fills the table
+from raftkv.clock import SystemClock
 from raftkv.config import Secret, Settings
+from raftkv.server.access import Guard
 from raftkv.server.clients import ClientRegistry
 from raftkv.server.connections import door as door_module
 from raftkv.server.connections.door import Door
@@ -41,7 +44,7 @@ def run(scenario, **settings):
         settings_ = Settings(
             listen=f"127.0.0.1:{port}", peer_listen="127.0.0.1:1", http_listen="127.0.0.1:2", **settings
         )
-        door = Door(settings_, ClientRegistry(), Metrics(), progress)
+        door = door_of(settings_, progress)
         await door.listen()
         try:
             await asyncio.wait_for(scenario(door, lambda: asyncio.open_connection("127.0.0.1", port)), 30)
@@ -49,6 +52,13 @@ def run(scenario, **settings):
             door.close()
 
     asyncio.run(main())
+
+
+def door_of(settings, progress):
+    clients, metrics = ClientRegistry(), Metrics()
+    guard = Guard(settings, SystemClock(), clients, metrics)
+    guard.trail = mock.Mock()
+    return Door(settings, clients, metrics, progress, guard)
 
 
 LOADING = b"-LOADING raftkv is loading its data from disk (snapshot: 1.0 of 2.0 MiB (50%)); nothing was done\r\n"
@@ -65,7 +75,7 @@ def test_a_door_on_all_addresses_of_ipv6_hears_ipv4_too(to):
             advertise=f"127.0.0.1:{port}",
             insecure=True,
         )
-        door = Door(settings, ClientRegistry(), Metrics(), Progress(time.monotonic))
+        door = door_of(settings, Progress(time.monotonic))
         await door.listen()
         try:
             reader, writer = await asyncio.open_connection(to, port)

@@ -36,7 +36,8 @@ MAY_IMPORT: Final[dict[str, frozenset[str]]] = {
     "raftkv.store": frozenset({"errors", "fast", "protocol", "steps"}),
     "raftkv.scripting": frozenset({"errors", "protocol"}),
     "raftkv.commands": frozenset({"errors", "protocol", "store", "steps", "scripting"}),
-    "raftkv.machine": frozenset({"errors", "fast", "protocol", "store", "commands"}),
+    "raftkv.access": frozenset({"errors", "fast", "protocol", "commands"}),
+    "raftkv.machine": frozenset({"access", "errors", "fast", "protocol", "store", "commands"}),
     "raftkv.eventual": frozenset({"errors", "fast", "protocol", "store", "commands", "machine"}),
     "raftkv.consensus": frozenset({"errors", "clock", "forked", "config_values", "replicator"}),
     "raftkv.server": frozenset(
@@ -55,6 +56,8 @@ MAY_IMPORT: Final[dict[str, frozenset[str]]] = {
             "consensus",
             "offline",
             "forked",
+            "access",
+            "saved_text",
         }
     ),
     "raftkv.offline": frozenset(
@@ -73,6 +76,7 @@ MAY_IMPORT: Final[dict[str, frozenset[str]]] = {
             "commands",
             "server",
             "client",
+            "access",
             "offline",
         }
     ),
@@ -84,6 +88,7 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
     "telemetry": frozenset(),
     "clients": frozenset({"telemetry"}),
     "writes": frozenset({"telemetry", "clients"}),
+    "access": frozenset({"telemetry", "clients", "writes"}),
     "reads": frozenset({"clients"}),
     "waits": frozenset({"clients", "writes"}),
     "disk": frozenset({"telemetry", "clients"}),
@@ -93,12 +98,24 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
     "feed": frozenset({"clients"}),
     "tracking": frozenset({"clients"}),
     "context": frozenset(
-        {"feed", "tracking", "telemetry", "clients", "writes", "waits", "disk", "replicas", "eventual", "pubsub"}
+        {
+            "access",
+            "feed",
+            "tracking",
+            "telemetry",
+            "clients",
+            "writes",
+            "waits",
+            "disk",
+            "replicas",
+            "eventual",
+            "pubsub",
+        }
     ),
-    "commands": frozenset({"telemetry", "clients", "disk", "eventual", "pubsub", "context"}),
-    "connections": frozenset({"telemetry", "clients", "writes", "waits", "reads", "context", "commands"}),
+    "commands": frozenset({"access", "telemetry", "clients", "disk", "eventual", "pubsub", "context"}),
+    "connections": frozenset({"access", "telemetry", "clients", "writes", "waits", "reads", "context", "commands"}),
     "http": frozenset({"telemetry", "disk", "context", "commands"}),
-    "replica": frozenset({"telemetry", "disk", "pubsub", "writes"}),
+    "replica": frozenset({"access", "telemetry", "disk", "pubsub", "writes"}),
     "node": frozenset(
         {
             "telemetry",
@@ -116,9 +133,10 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
             "connections",
             "http",
             "replica",
+            "access",
         }
     ),
-    "start": frozenset({"telemetry", "clients", "disk", "eventual", "connections", "http", "node"}),
+    "start": frozenset({"access", "telemetry", "clients", "disk", "eventual", "connections", "http", "node"}),
 }
 """Room of the server, from the ground up, to the rooms that it may enter."""
 WITHOUT_A_FACE: Final = frozenset({"commands"})

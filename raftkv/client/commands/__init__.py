@@ -11,6 +11,7 @@ from raftkv.client.commands.redis_py import accept
 from raftkv.client.commands.server import ServerCommands
 from raftkv.client.commands.sets import SetCommands
 from raftkv.client.commands.strings import StringCommands
+from raftkv.client.commands.users import UserCommands
 from raftkv.client.commands.zranges import SortedSetRangeCommands
 from raftkv.client.commands.zsets import SortedSetCommands
 
@@ -27,6 +28,7 @@ class Commands(
     SortedSetCommands[T],
     SortedSetRangeCommands[T],
     ServerCommands[T],
+    UserCommands[T],
 ):
     """Every command with a method of its own."""
 

@@ -73,7 +73,7 @@ function redis.acl_check_cmd(...)
   if select("#", ...) == 0 then wrong("Please specify at least one argument for this redis lib call") end
   local known = answer(host_call("\0known", ...))
   if known == false then wrong("Invalid command passed to redis.acl_check_cmd()") end
-  return true
+  return known == 1
 end
 
 local shown = protect(redis)

@@ -1,6 +1,7 @@
 """Who is connected, what they asked, how fresh they want to read, and what it cost."""
 
 from raftkv.server.clients.accounting import Accounting
+from raftkv.server.clients.awaiting import completed
 from raftkv.server.clients.client import CHANNEL, PATTERN, SHARD, Caching, Client, Kind, Replica
 from raftkv.server.clients.consistency import LINEARIZABLE, LOCAL, Consistency, parse_consistency
 from raftkv.server.clients.registry import ClientRegistry, describe_client
@@ -25,6 +26,7 @@ __all__ = [
     "Singles",
     "Ticket",
     "answer_apart",
+    "completed",
     "describe_client",
     "parse_consistency",
 ]

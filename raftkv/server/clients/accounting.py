@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Final
 
+from raftkv.access.scripts import unwrapped
 from raftkv.clock import Clock
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
 from raftkv.errors import CommandError, RaftKVError
@@ -68,7 +69,7 @@ class Accounting:
             for ticket in tickets[:SLOW_NOTED_MAX]:
                 client = ticket.client
                 if client is not None:
-                    self._slowlog.note(ticket.commands[0], micros, client.address, client.name, self._wall_s)
+                    self._slowlog.note(unwrapped(ticket.commands[0]), micros, client.address, client.name, self._wall_s)
 
     def singles(self, singles: Singles, started: float) -> None:
         """Single commands that started together were answered."""
@@ -89,7 +90,8 @@ class Accounting:
         """Commands and their replies; those that are errors count."""
         for argv, reply in failed:
             if isinstance(reply, RaftKVError):
-                self._stat(argv[0], argv).errors += 1
+                asked = unwrapped(argv)
+                self._stat(asked[0], asked).errors += 1
                 self._metrics.error(reply.code)
 
     def count(self, command: Command, argv: Argv, started: float, value: Reply, client: Client) -> None:

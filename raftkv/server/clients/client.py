@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
+from raftkv.access.rights import Rights
+from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
 from raftkv.commands.registry import Argv
 from raftkv.fast import Seat
 from raftkv.server.clients.consistency import LINEARIZABLE, Consistency
@@ -90,8 +92,23 @@ class Client:
     seat: Seat = field(default_factory=Seat)
     """How many commands it has sent, and when; and what reading its socket needs."""
     name: str = ""
-    user: str = "default"
+    reconsider: Callable[[], None] = lambda: None
+    """What it may do has changed."""
+    user: str = DEFAULT_NAME
     authenticated: bool = False
+    certified: str = ""
+    """The user that its certificate names."""
+    account: User = DEFAULT
+    rights: Rights | None = None
+    """None: it may do everything."""
+    provisional: bool = False
+    """It was let in by a node that may not have known the newest users."""
+    changes_users: bool = False
+    """It waits for the answer to that."""
+    waits_with: Argv | None = None
+    """The command with which it waits for an element."""
+    watches_with: Argv | None = None
+    """Its last RAFT.WATCH."""
     proto: int = 2
     db: int = 0
     eventual: bool = False
@@ -162,5 +179,7 @@ class Client:
     def introduced_as(self, known: Client) -> None:
         """Take over what ``known`` has said of itself."""
         self.name, self.user, self.authenticated = known.name, known.user, known.authenticated
+        self.account, self.rights, self.provisional = known.account, known.rights, known.provisional
+        self.seat.permit = known.seat.permit
         self.proto, self.db = known.proto, known.db
         self.lib_name, self.lib_ver = known.lib_name, known.lib_ver

@@ -1,17 +1,24 @@
-"""ACL: the one user there is, and the categories of the commands.
+"""ACL and RAFT.AUDIT: the users of the cluster, and what they did at this node.
 
-The user ``default`` may do everything once it is logged in; ``requirepass`` is its password.
-Formats: https://redis.io/docs/latest/commands/acl-getuser/, acl-list, acl-cat (7.0).
+Formats: https://redis.io/docs/latest/commands/acl-getuser/, acl-list, acl-cat, acl-log, acl-dryrun (7.0).
 """
 
 from __future__ import annotations
 
-from raftkv.commands.registry import Argv, Command, all_commands, command
+import secrets
+from collections.abc import Mapping
+from pathlib import Path
+
+from raftkv.access.rights import rights_of
+from raftkv.access.rules import changed, flags_of, line_of, name_of, parts_of
+from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
+from raftkv.commands.args import parse_int, shown, syntax_error
+from raftkv.commands.registry import TABLE, Argv, Command, all_commands, command, lookup
 from raftkv.errors import CommandError
-from raftkv.protocol.replies import Reply, SetReply
-from raftkv.server.commands.common import declare_help
-from raftkv.server.commands.connection import DEFAULT_USER
-from raftkv.server.commands.introspection import is_container, wire_name, with_subcommands
+from raftkv.protocol.replies import OK, Reply, SetReply
+from raftkv.server.access import Edit, read_acl_file, write_acl_file
+from raftkv.server.commands.common import declare_help, flat_text
+from raftkv.server.commands.introspection import is_container, with_subcommands
 from raftkv.server.context import ServerContext
 
 _OPEN = "noscript loading stale"
@@ -41,36 +48,168 @@ def acl_cat(_context: ServerContext, argv: Argv) -> Reply:
     asked = argv[2].decode("utf-8", "replace").lower()
     if asked not in found:
         raise CommandError(f"Unknown category '{argv[2].decode('utf-8', 'replace')[:128]}'")
-    return [wire_name(one).encode() for one in found[asked] if not is_container(one)]
+    return [one.wire_name.encode() for one in found[asked] if not is_container(one)]
+
+
+@command("ACL GENPASS", arity=-2, flags=_OPEN, group="server", since="6.0.0", scope="server", syntax="[bits]",
+         summary="A password that cannot be guessed, of 256 bits or as many as asked for.")  # fmt: skip
+def acl_genpass(_context: ServerContext, argv: Argv) -> Reply:
+    _at_most_one(argv)
+    bits = parse_int(argv[2]) if len(argv) > 2 else 256
+    if not 0 < bits <= 4096:
+        raise CommandError(
+            "ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096"
+        )
+    return secrets.token_hex(512)[: (bits + 3) // 4].encode()
+
+
+def _at_most_one(argv: Argv) -> None:
+    if len(argv) > 3:
+        raise CommandError(f"unknown subcommand or wrong number of arguments for '{shown(argv[1])}'. Try ACL HELP.")
+
+
+# ---------------------------------------------------------------- who there is
+def _all(context: ServerContext) -> dict[str, User]:
+    guard = context.node.guard
+    return {name: guard.shown(name) for name in sorted(guard.users)}
+
+
+def _name(word: bytes) -> str:
+    return word.decode("utf-8", "surrogateescape")
 
 
 @command("ACL LIST", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         summary="The users as rules; a password is left out.")  # fmt: skip
+         summary="The users as rules; requirepass is left out.", complexity="O(N) with N the number of users")  # fmt: skip
 def acl_list(context: ServerContext, _argv: Argv) -> Reply:
-    # Redis shows a hash of the password here. A hash of a short password is as good as the password: it is left out.
-    nopass = "" if context.node.settings.requirepass else " nopass"
-    return [f"user {DEFAULT_USER} on{nopass} ~* &* +@all".encode()]
+    return [line_of(name, user) for name, user in _all(context).items()]
 
 
 @command("ACL USERS", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         summary="The names of the users.")  # fmt: skip
-def acl_users(_context: ServerContext, _argv: Argv) -> Reply:
-    return [DEFAULT_USER.encode()]
+         summary="The names of the users.", complexity="O(N) with N the number of users")  # fmt: skip
+def acl_users(context: ServerContext, _argv: Argv) -> Reply:
+    return [name.encode() for name in _all(context)]
 
 
 @command("ACL GETUSER", arity=3, flags=_ADMIN, group="server", since="6.0.0", scope="server", syntax="username",
-         summary="What a user may do; its password is left out.")  # fmt: skip
+         summary="What a user may do.")  # fmt: skip
 def acl_getuser(context: ServerContext, argv: Argv) -> Reply:
-    if argv[2] != DEFAULT_USER.encode():
+    guard, name = context.node.guard, _name(argv[2])
+    if name not in guard.users:
         return None
-    return {
-        b"flags": SetReply([b"on"] if context.node.settings.requirepass else [b"on", b"nopass"]),
-        b"passwords": [],
-        b"commands": b"+@all",
-        b"keys": b"~*",
-        b"channels": b"&*",
-        b"selectors": [],
-    }
+    user = guard.shown(name)
+    first, *others = map(parts_of, user.selectors)
+    return {b"flags": SetReply(flags_of(user)), b"passwords": list(user.passwords), **first, b"selectors": others}
+
+
+@command("ACL DRYRUN", arity=-4, flags=_ADMIN, group="server", since="7.0.0", scope="server",
+         syntax="username command [arg [arg ...]]", summary="Whether a user may run a command, without running it.")  # fmt: skip
+def acl_dryrun(context: ServerContext, argv: Argv) -> Reply:
+    user, words = context.node.guard.users.get(_name(argv[2])), argv[3:]
+    if user is None:
+        raise CommandError(f"User '{shown(argv[2])}' not found")
+    if words[0].upper() not in TABLE:
+        raise CommandError(f"Command '{shown(words[0])}' not found")
+    found, rights = lookup(words), rights_of(user.selectors)
+    refusal = None if rights is None else rights.refusal(found, words)
+    if refusal is None:
+        return OK
+    verb = b"run" if refusal.reason == "command" else b"access"
+    return b"This user has no permissions to %b the '%b' %b" % (verb, refusal.what, refusal.reason.encode())
+
+
+# ---------------------------------------------------------------- changes
+async def _change(context: ServerContext, edit: Edit) -> None:
+    client = context.client
+    client.changes_users = True
+    try:
+        await context.node.registrar.change(client, edit)
+    finally:
+        client.changes_users = False
+
+
+@command("ACL SETUSER", arity=-3, flags=_ADMIN, group="server", since="6.0.0", scope="server",
+         syntax="username [rule [rule ...]]", summary="Make or change a user, on all nodes.")  # fmt: skip
+async def acl_setuser(context: ServerContext, argv: Argv) -> Reply:
+    name = name_of(argv[2])
+    new = DEFAULT if name == DEFAULT_NAME else User()
+    await _change(context, lambda users: {**users, name: changed(users.get(name, new), argv[3:], secrets.token_bytes)})
+    return OK
+
+
+@command("ACL DELUSER", arity=-3, flags=_ADMIN, group="server", since="6.0.0", scope="server",
+         syntax="username [username ...]", summary="Remove users and end their connections, on all nodes; how many there were.")  # fmt: skip
+async def acl_deluser(context: ServerContext, argv: Argv) -> Reply:
+    names, removed = set(map(_name, argv[2:])), 0
+    if DEFAULT_NAME in names:
+        raise CommandError("The 'default' user cannot be removed")
+
+    def without(users: Mapping[str, User]) -> dict[str, User]:
+        nonlocal removed
+        removed = len(names & users.keys())
+        return {name: user for name, user in users.items() if name not in names}
+
+    await _change(context, without)
+    return removed
+
+
+def _file(context: ServerContext) -> Path:
+    file = context.node.settings.aclfile
+    if file is None:
+        raise CommandError("this node has no aclfile. It needs none to keep users: they are in the log and in backups")
+    return file
+
+
+@command("ACL LOAD", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
+         summary="Replace the users of all nodes by those in this node's aclfile.", complexity="O(N) with N the number of users")  # fmt: skip
+async def acl_load(context: ServerContext, _argv: Argv) -> Reply:
+    file = _file(context)
+
+    def loaded(users: Mapping[str, User]) -> dict[str, User]:
+        # Redis resets a default user that the file leaves out, and so opens the server to all.
+        return {name: user for name, user in users.items() if name == DEFAULT_NAME} | read_acl_file(file, users)
+
+    await _change(context, loaded)
+    return OK
+
+
+@command("ACL SAVE", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
+         summary="Write the users into this node's aclfile.", complexity="O(N) with N the number of users")  # fmt: skip
+async def acl_save(context: ServerContext, _argv: Argv) -> Reply:
+    await context.node.registrar.writing(write_acl_file, _file(context), _all(context))
+    return OK
+
+
+# ---------------------------------------------------------------- what happened
+@command("ACL LOG", arity=-2, flags=_ADMIN, group="server", since="6.0.0", scope="server", syntax="[count | RESET]",
+         summary="What this node has refused lately, newest first.", complexity="O(N) with N the number of entries")  # fmt: skip
+def acl_log(context: ServerContext, argv: Argv) -> Reply:
+    _at_most_one(argv)
+    recent, now = context.node.guard.trail.recent, context.node.clock.monotonic()
+    if argv[-1].upper() == b"RESET":
+        recent.clear()
+        return OK
+    count = max(0, parse_int(argv[2])) if len(argv) > 2 else 10
+    return [
+        {
+            b"count": one.count, b"reason": one.reason.encode(), b"context": one.context.encode(), b"object": one.what,
+            b"username": one.user.encode(), b"age-seconds": round(now - one.last, 3), b"client-info": one.client.encode(),
+        }
+        for one in list(reversed(recent.values()))[:count]
+    ]  # fmt: skip
+
+
+@command("RAFT.AUDIT", arity=-2, flags=_ADMIN, group="raft", since="raftkv 0.1.0", scope="server",
+         syntax="<CHANGES | REFUSALS> [count]", complexity="O(N) with N the size of the trail",
+         summary="The end of this node's audit trail, oldest first: who changed users, members and settings, or who was refused.")  # fmt: skip
+async def audit(context: ServerContext, argv: Argv) -> Reply:
+    if len(argv) > 3 or argv[1].upper() not in {b"CHANGES", b"REFUSALS"}:
+        raise syntax_error()
+    count = parse_int(argv[2], "count must be 1 or more", low=1) if len(argv) > 2 else 100
+    try:
+        found = await context.node.guard.trail.read("changes" if argv[1].upper() == b"CHANGES" else "refusals", count)
+    except OSError as error:
+        raise CommandError(f"the audit trail cannot be read: {error}") from None
+    return [flat_text(one) for one in found]
 
 
 declare_help("ACL", "server", "6.0.0")

@@ -8,7 +8,8 @@ from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.alarms import KINDS, NODE_BYTES_MAX, clearing
 from raftkv.protocol.replies import Reply
-from raftkv.server.commands.common import completed, declare_help
+from raftkv.server.clients import completed
+from raftkv.server.commands.common import declare_help
 from raftkv.server.context import Node, ServerContext
 
 _SINCE = "raftkv 0.1.0"

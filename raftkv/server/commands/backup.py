@@ -12,7 +12,8 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError, NoLeaderError
 from raftkv.protocol.replies import OK, Reply
-from raftkv.server.commands.common import completed, declare_help
+from raftkv.server.clients import completed
+from raftkv.server.commands.common import declare_help
 from raftkv.server.context import Node, ServerContext
 from raftkv.server.disk import PIECE_BYTES_MAX
 

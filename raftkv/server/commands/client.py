@@ -14,9 +14,8 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
-from raftkv.server.clients import LINEARIZABLE, Client, describe_client
-from raftkv.server.commands.common import completed, declare_help, on_off, printable, text
-from raftkv.server.commands.connection import DEFAULT_USER
+from raftkv.server.clients import LINEARIZABLE, Client, completed, describe_client
+from raftkv.server.commands.common import declare_help, on_off, printable, text
 from raftkv.server.context import ServerContext
 
 ClientType: TypeAlias = Literal["normal", "master", "replica", "pubsub"]
@@ -133,7 +132,7 @@ def client_list(context: ServerContext, argv: Argv) -> Reply:
 Test: TypeAlias = Callable[[Client], bool]
 
 
-def _kill_test(option: bytes, value: bytes) -> Test:
+def _kill_test(context: ServerContext, option: bytes, value: bytes) -> Test:
     """Whether a connection is meant by ``option value`` of CLIENT KILL."""
     if option == b"ID":
         wanted = parse_int(value, "client-id should be greater than 0", low=1)
@@ -146,9 +145,10 @@ def _kill_test(option: bytes, value: bytes) -> Test:
         normal = _client_type(value) == "normal"
         return lambda _client: normal
     if option == b"USER":
-        if value != DEFAULT_USER.encode():
+        name = value.decode("utf-8", "surrogateescape")
+        if name not in context.node.guard.users:
             raise CommandError(f"No such user '{value.decode('utf-8', 'replace')[:128]}'")
-        return lambda client: client.user == DEFAULT_USER
+        return lambda client: client.user == name
     raise CommandError("syntax error")
 
 
@@ -175,7 +175,7 @@ def client_kill(context: ServerContext, argv: Argv) -> Reply:
     skip_me = True
     for option, value in zip(argv[2::2], argv[3::2], strict=True):
         if option.upper() != b"SKIPME":
-            tests.append(_kill_test(option.upper(), value))
+            tests.append(_kill_test(context, option.upper(), value))
         elif value.upper() in {b"YES", b"NO"}:
             skip_me = value.upper() == b"YES"
         else:

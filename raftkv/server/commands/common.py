@@ -1,21 +1,15 @@
-"""What several families of server commands share: HELP, name checks, glob patterns, awaiting a callback."""
+"""What several families of server commands share: HELP, name checks, timeouts."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from collections.abc import Awaitable
+from typing import Any, Final
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import TABLE, Argv, command
-from raftkv.errors import CommandError, RaftKVError
+from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply, Verbatim
 from raftkv.server.context import ServerContext
-
-T = TypeVar("T")
-
-Start = Callable[[Callable[[T, RaftKVError | None], None]], None]
-"""A method of the replicator with everything but its callback filled in."""
 
 _PRINTABLE: Final = range(ord("!"), ord("~") + 1)
 
@@ -70,23 +64,6 @@ def host_port(address: str) -> tuple[str, int]:
     """``("::1", 7379)`` of ``[::1]:7379``; ``("", 0)`` of an empty or unknown address."""
     host, _, port = address.rpartition(":")
     return (host.strip("[]"), int(port)) if port.isdigit() else ("", 0)
-
-
-async def completed(start: Start[T]) -> T:
-    """Call ``start`` with a callback and wait for it; raises the error that the callback gets."""
-    future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-
-    def done(value: T, error: RaftKVError | None) -> None:
-        # The connection that waited may be gone: its task was cancelled, and nobody reads the outcome.
-        if future.done():
-            return
-        if error is not None:
-            future.set_exception(error)
-        else:
-            future.set_result(value)
-
-    start(done)
-    return await future
 
 
 def flat_text(pairs: dict[str, Any]) -> Reply:

@@ -5,12 +5,12 @@ Source: https://redis.io/docs/latest/commands/?group=connection (7.0).
 
 from __future__ import annotations
 
-import hmac
+from collections.abc import Callable
 from dataclasses import dataclass
-from hashlib import sha256
 from typing import Final
 
 from raftkv import __version__
+from raftkv.access.users import DEFAULT_NAME
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import AuthError, CommandError
@@ -22,8 +22,6 @@ from raftkv.store.keyspace import DATABASES
 
 REDIS_VERSION: Final = "7.0.0"
 """The Redis whose behaviour is implemented. Clients choose features by it; ``raftkv_version`` is our own."""
-
-DEFAULT_USER: Final = "default"
 
 _NO_AUTH = "noscript loading stale fast no_auth allow_busy"
 _INT32_MAX: Final = 2**31 - 1
@@ -86,8 +84,6 @@ def reset(context: ServerContext, _argv: Argv) -> Reply:
     if client.monitors:
         context.node.account.monitors.remove(client)
     client.name = ""
-    client.user = DEFAULT_USER
-    client.authenticated = not context.node.settings.requirepass
     client.proto = 2
     client.db = 0
     client.no_evict = client.readonly = client.asking = client.redirect = client.manages = False
@@ -96,6 +92,7 @@ def reset(context: ServerContext, _argv: Argv) -> Reply:
     client.consistency = LINEARIZABLE
     client.reply_on = True
     client.reply_skip = 0
+    context.node.guard.welcome(client)
     return "RESET"
 
 
@@ -118,20 +115,15 @@ def leave_transaction(client: Client) -> None:
 
 
 # ---------------------------------------------------------------- passwords
-def same_secret(given: bytes, expected: bytes) -> bool:
-    """Compare in a time that depends on neither content nor length of ``expected``."""
-    return hmac.compare_digest(sha256(given).digest(), sha256(expected).digest())
+def _logged_in(context: ServerContext, user: bytes, password: bytes, then: Callable[[], Reply]) -> Reply:
+    """What ``then`` answers after the login, which may take a while. Raises AuthError (WRONGPASS)."""
+    guard, client = context.node.guard, context.client
 
+    async def later() -> Reply:
+        await guard.log_in_slowly(client, user, password)
+        return then()
 
-def authenticate(context: ServerContext, user: bytes, password: bytes) -> None:
-    """Log the client in. Raises AuthError (WRONGPASS). Without ``requirepass`` any password opens ``default``."""
-    required = context.node.settings.requirepass or ""
-    right_password = same_secret(password, required.encode()) or not required
-    if not (same_secret(user, DEFAULT_USER.encode()) and right_password):
-        context.node.metrics.auth_failures += 1
-        raise AuthError("invalid username-password pair or user is disabled.", code="WRONGPASS")
-    context.client.user = DEFAULT_USER
-    context.client.authenticated = True
+    return then() if guard.log_in(client, user, password) else later()
 
 
 @command("AUTH", arity=-2, flags=_NO_AUTH, group="connection", since="1.0.0", scope="server",
@@ -139,11 +131,10 @@ def authenticate(context: ServerContext, user: bytes, password: bytes) -> None:
 def auth(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 3:
         raise CommandError("syntax error")
-    if len(argv) == 2 and not context.node.settings.requirepass:
+    if len(argv) == 2 and context.node.guard.shown(DEFAULT_NAME).nopass:
         raise CommandError(_NO_PASSWORD)
-    user = argv[1] if len(argv) == 3 else DEFAULT_USER.encode()
-    authenticate(context, user, argv[-1])
-    return OK
+    user = argv[1] if len(argv) == 3 else DEFAULT_NAME.encode()
+    return _logged_in(context, user, argv[-1], lambda: OK)
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,14 +171,18 @@ def _hello_options(argv: Argv) -> _HelloOptions:
          syntax="[protover [AUTH username password] [SETNAME clientname]]",
          summary="Choose RESP2 or RESP3, log in and name the connection in one step.")  # fmt: skip
 def hello(context: ServerContext, argv: Argv) -> Reply:
-    client, node = context.client, context.node
     options = _hello_options(argv) if len(argv) > 1 else _HelloOptions(0)
-    if options.proto == 2 and client.follows:
+    if options.proto == 2 and context.client.follows:
         raise CommandError("changes are pushed to this connection, which RESP2 cannot do: say RAFT.UNWATCH first")
     if options.credentials is not None:
-        authenticate(context, *options.credentials)
-    if node.settings.requirepass and not client.authenticated:
+        return _logged_in(context, *options.credentials, lambda: _greet(context, options))
+    if not context.client.authenticated:
         raise AuthError(_HELLO_NOAUTH)
+    return _greet(context, options)
+
+
+def _greet(context: ServerContext, options: _HelloOptions) -> Reply:
+    client, node = context.client, context.node
     if options.name is not None:
         client.name = options.name
     if options.proto:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from raftkv.commands.args import parse_int
-from raftkv.commands.registry import Argv, command
+from raftkv.commands.registry import Argv, command, lookup
 from raftkv.errors import CommandError
 from raftkv.machine.changes import Interest
 from raftkv.protocol.replies import Reply
-from raftkv.server.commands.common import completed
+from raftkv.server.clients import completed
 from raftkv.server.context import ServerContext
 
 _SINCE = "raftkv 0.1.0"
@@ -37,6 +37,8 @@ async def watch(context: ServerContext, argv: Argv) -> Reply:
     if client.follows:
         raise CommandError("this connection watches already: name all keys and prefixes at once, after RAFT.UNWATCH")
     await completed(context.node.replicator.read_barrier)
+    client.watches_with = argv
+    context.node.guard.check(client, lookup(argv), argv)  # its rights may have changed meanwhile
     return await context.node.feed.watch(client, interests, first)
 
 

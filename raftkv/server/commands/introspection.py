@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftkv.commands.glob import compile_glob
+from raftkv.commands.key_uses import SEARCHED, STREAMS_FROM, uses_in, uses_of
 from raftkv.commands.registry import TABLE, Argv, Command, all_commands, command, lookup
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply, SetReply
 from raftkv.server.commands.common import declare_help, unknown_subcommand
-from raftkv.server.commands.key_uses import SEARCHED, STREAMS_FROM, uses_in, uses_of
 from raftkv.server.commands.syntax import Argument, parse_syntax
 
 _FLAGS = "loading stale"
@@ -26,11 +26,6 @@ FLAG_ORDER: Final = (
     "allow_busy",
 )  # fmt: skip
 """Flags that clients know, in Redis' order. What else the table has (``dangerous``) only makes an ACL category."""
-
-
-def wire_name(one: Command) -> str:
-    """``get``, ``config|set``: how COMMAND, INFO and ACL call a command."""
-    return one.full_name.lower().replace(" ", "|")
 
 
 def subcommands(one: Command) -> list[Command]:
@@ -118,7 +113,7 @@ def info_entry(one: Command) -> list[Reply]:
     """The ten elements of COMMAND INFO."""
     subs = [info_entry(sub) for sub in subcommands(one)]
     return [
-        wire_name(one).encode(),
+        one.wire_name.encode(),
         one.arity,
         SetReply(visible_flags(one)),
         *one.keys,
@@ -178,7 +173,7 @@ def docs_entry(one: Command) -> dict[bytes, Reply]:
     }
     subs = subcommands(one)
     if subs:
-        entry[b"subcommands"] = {wire_name(sub).encode(): docs_entry(sub) for sub in subs}
+        entry[b"subcommands"] = {sub.wire_name.encode(): docs_entry(sub) for sub in subs}
     elif one.syntax:
         entry[b"arguments"] = [_argument_entry(argument) for argument in parse_syntax(one.syntax)]
     return entry
@@ -189,7 +184,7 @@ def docs_entry(one: Command) -> dict[bytes, Reply]:
          complexity="O(N) with N the number of commands asked for")  # fmt: skip
 def command_docs(_context: object, argv: Argv) -> Reply:
     found = [find(name) for name in argv[2:]] if len(argv) > 2 else all_commands()
-    return {wire_name(one).encode(): docs_entry(one) for one in found if one is not None}
+    return {one.wire_name.encode(): docs_entry(one) for one in found if one is not None}
 
 
 # ---------------------------------------------------------------- COMMAND LIST
@@ -199,7 +194,7 @@ def _name_filter(kind: bytes, value: bytes) -> Callable[[Command], bool]:
         return lambda one: category in one.categories()
     if kind == b"PATTERN":
         matches = compile_glob(value, ignore_case=True)
-        return lambda one: matches(wire_name(one).encode())
+        return lambda one: matches(one.wire_name.encode())
     if kind == b"MODULE":
         return lambda _one: False
     raise CommandError("syntax error")
@@ -211,11 +206,11 @@ def _name_filter(kind: bytes, value: bytes) -> Callable[[Command], bool]:
 def command_list(_context: object, argv: Argv) -> Reply:
     every = with_subcommands(all_commands())
     if len(argv) == 2:
-        return [wire_name(one).encode() for one in every]
+        return [one.wire_name.encode() for one in every]
     if len(argv) != 5 or argv[2].upper() != b"FILTERBY":
         raise CommandError("syntax error")
     wanted = _name_filter(argv[3].upper(), argv[4])
-    return [wire_name(one).encode() for one in every if wanted(one)]
+    return [one.wire_name.encode() for one in every if wanted(one)]
 
 
 # ---------------------------------------------------------------- COMMAND GETKEYS

@@ -16,7 +16,7 @@ from raftkv.config_values import Members, is_wildcard, split_address
 from raftkv.errors import CommandError, NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.replicator import Add, MembershipChange, Promote, Remove, ReplicationStatus
-from raftkv.server.commands.common import completed
+from raftkv.server.clients import completed
 from raftkv.server.commands.topology import Member, members
 from raftkv.server.context import Node, ServerContext
 

@@ -18,8 +18,7 @@ from raftkv.machine.batch import TXN, WATCH, Group, Watched
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import OK, Reply
-from raftkv.server.clients import GroupTicket
-from raftkv.server.commands.common import completed
+from raftkv.server.clients import GroupTicket, completed
 from raftkv.server.context import ServerContext
 
 PIECE_BYTES: Final = 64 * 1024

@@ -19,7 +19,7 @@ from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.replicator import Compacted
-from raftkv.server.commands.common import completed
+from raftkv.server.clients import completed
 from raftkv.server.commands.replicas import send_copy
 from raftkv.server.commands.replication import acknowledged_index, synced_here, synced_there
 from raftkv.server.context import Node, ServerContext

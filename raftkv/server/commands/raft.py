@@ -10,8 +10,8 @@ from raftkv import fast
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
+from raftkv.server.clients import completed
 from raftkv.server.commands.alarms import alarm_texts
-from raftkv.server.commands.common import completed
 from raftkv.server.commands.replication import acknowledged_index
 from raftkv.server.commands.topology import members
 from raftkv.server.context import ServerContext

@@ -16,7 +16,8 @@ from raftkv.commands.registry import Argv, command
 from raftkv.errors import NodeStoppedError, RaftKVError
 from raftkv.protocol.replies import Reply
 from raftkv.replicator import ReplicationStatus
-from raftkv.server.commands.common import blocked, completed, read_timeout_ms
+from raftkv.server.clients import completed
+from raftkv.server.commands.common import blocked, read_timeout_ms
 from raftkv.server.commands.topology import leader, members
 from raftkv.server.context import Node, ServerContext
 

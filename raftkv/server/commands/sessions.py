@@ -16,7 +16,7 @@ declare_help("RAFT.SESSION", "raft", "0.1.0")
 
 
 @command("RAFT.SESSION OPEN", arity=2, flags="write noscript fast", group="raft", since="0.1.0", scope="server",
-         summary="Open a client session in the replicated state; answers its id, 32 hex digits.")  # fmt: skip
+         summary="Open a client session in the replicated state; answers its id, 32 hex digits, or 64 for a user with limits.")  # fmt: skip
 def session_open(_context: ServerContext, _argv: Argv) -> Reply:
     raise InvariantError("RAFT.SESSION OPEN reached the command table; the connection runs it")
 

@@ -27,13 +27,14 @@ def wait(connection: Turns, command: Command, argv: Argv, patience_ms: int, run:
     """Answer the client when there is something for it, and let nothing else of it run until then."""
     client, node = connection.client, connection.node
     connection.pause()
+    client.waits_with = argv
     had_hung_up = _has_hung_up(connection)
     client.seat.last_command = command.full_name
 
     def done(answer: Answer | None, error: RaftKVError | None) -> bool:
         if client.closing or (client.blocked and _has_hung_up(connection)):
             return False
-        client.blocked = False
+        client.blocked, client.waits_with = False, None
         value = error if answer is None else _reply(answer[client.proto - 2])
         # Its time is not counted: it was none of work.
         connection.finish(command, argv, node.clock.monotonic(), value)

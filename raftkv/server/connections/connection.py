@@ -19,13 +19,15 @@ from typing import Final, cast
 
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
 from raftkv.commands.scripts import no_debugger
-from raftkv.errors import AuthError, CommandError, RaftKVError
+from raftkv.errors import AuthError, RaftKVError
 from raftkv.fast import scan
 from raftkv.fast.plain import HERE, READ, WRITE
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import RequestParser
 from raftkv.protocol.replies import QUEUED, Reply
 from raftkv.server.clients import Client
+from raftkv.server.commands.connection import leave_transaction
+from raftkv.server.connections.admission import admit, ends_transaction, needs_cluster, passes
 from raftkv.server.connections.blocking import patience_ms, wait
 from raftkv.server.connections.door import limits_of
 from raftkv.server.connections.host import Host
@@ -44,9 +46,6 @@ from raftkv.server.context import ServerContext
 
 _IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QUIT", RUN})
 """Commands that are not queued inside MULTI."""
-_WHILE_LISTENING: Final = frozenset(
-    f"{kind}{verb}SUBSCRIBE" for kind in ("", "P", "S") for verb in ("", "UN")
-) | {"PING", "QUIT", "RESET"}  # fmt: skip
 _SPECIAL: Final[dict[str, Callable[[Turns, Argv], Reply]]] = {
     "EXEC": exec_,
     "WATCH": watch,
@@ -59,7 +58,7 @@ _SPECIAL: Final[dict[str, Callable[[Turns, Argv], Reply]]] = {
 class Connection(Turns):
     """Implements asyncio.Protocol for one accepted socket."""
 
-    __slots__ = ("_known", "_locked", "_parser", "_routing", "_task")
+    __slots__ = ("_doubt", "_known", "_locked", "_parser", "_routing", "_task")
 
     def __init__(self, node: Host, known: Client | None = None) -> None:
         """``known`` is what the client has said of itself while the node recovered."""
@@ -67,7 +66,9 @@ class Connection(Turns):
         self._known = known
         self._parser = RequestParser(limits_of(node.settings))
         self._routing = node.routing
-        self._locked = bool(node.settings.requirepass)
+        self._doubt: RaftKVError | None = None
+        """The answer to all that has waited in vain for this node to catch up."""
+        self._locked = True
         """What may be declared is limited, until AUTH."""
         self._task: asyncio.Task[None] | None = None
 
@@ -90,9 +91,10 @@ class Connection(Turns):
             push=self.push,
             buffers=self._buffers,
             is_owed=self.is_owed,
-            authenticated=not node.settings.requirepass,
+            reconsider=self._judge,
         )
         self.client.seat.last_interaction = now
+        node.guard.welcome(self.client)
         if self._known is not None:
             self.client.introduced_as(self._known)
         self.context = ServerContext(node, self.client)
@@ -100,6 +102,9 @@ class Connection(Turns):
             node.clients.reject()
             self.write(b"-ERR max number of clients reached\r\n")
             self.transport.close()
+            return
+        if not node.guard.may_stay(self.client):
+            self.close()
             return
         node.clients.add(self.client)
         self._judge()
@@ -121,7 +126,7 @@ class Connection(Turns):
         if self.plain and not (
             self._blocked or self._backlog or self._routing.detour or parser.buffered or client.closing
         ):
-            found = scan(data, parser.limits.bulk)
+            found = scan(data, parser.limits.bulk, client.seat.permit)
             if found is not None and self._take(data, *found):
                 return
         commands = parser.feed(data)
@@ -202,6 +207,8 @@ class Connection(Turns):
         return True
 
     def _run(self, commands: list[Argv], raw: bytes | None) -> None:
+        if self.client.closing:  # its user may be gone
+            return
         if self.plain and not self._routing.detour:
             last = commands[-1][0]
             if len(commands) == 1:
@@ -209,7 +216,8 @@ class Connection(Turns):
             else:
                 counts = Counter([argv[0] for argv in commands])
                 kind = self._routing.classify(counts.keys())
-            if kind:
+            rights = self.client.rights
+            if kind and (rights is None or all(passes(rights, argv) for argv in commands)):
                 if self._tickets and kind != self._kind:
                     self._block(commands, raw)
                 else:
@@ -262,9 +270,9 @@ class Connection(Turns):
             argv = commands[at]
             try:
                 command = lookup(argv)
-                self._check(command)
-                if command.group == "scripting":
-                    self._check_debugging(command, argv)
+                if not self.node.guard.sure and self._catches_up_first(commands, at):
+                    return
+                self._check(command, argv)
             except RaftKVError as error:
                 if self._tickets:
                     self._block(commands[at:], None)
@@ -282,24 +290,31 @@ class Connection(Turns):
             if (self._tickets and not (pipelined and self._kind == WRITE)) or self._routing.holds(command, self.resume):
                 self._block(commands[at:], None)
                 return
+            if not self._execute(command, argv):
+                self._block(commands[at:], None)
+                return
             at += 1
-            self._execute(command, argv)
 
-    def _check(self, command: Command) -> None:
-        if not self.client.authenticated and "no_auth" not in command.flags:
-            raise AuthError("Authentication required.")
-        if self.client.only_listens and command.full_name not in _WHILE_LISTENING:
-            raise CommandError(
-                f"Can't execute '{command.full_name.lower()}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are "
-                "allowed in this context"
-            )
-        if self.client.transaction is not None and "no_multi" in command.flags:
-            raise CommandError("Command not allowed inside a transaction")
-        if command.group == "cluster" and not self.node.settings.cluster_enabled:
-            raise CommandError("This instance has cluster support disabled")
-        refusal = self._routing.refusal(command)
-        if refusal is not None:
-            raise refusal
+    def _check(self, command: Command, argv: Argv) -> None:
+        admit(self.node, self.client, command, argv)
+        if command.group == "scripting":
+            self._check_debugging(command, argv)
+
+    def _catches_up_first(self, commands: list[Argv], at: int) -> bool:
+        """Whether the commands from ``at`` on wait until this node is sure of its users. Raises why it could not become so."""
+        if not needs_cluster(self.client, lookup(commands[at]), commands[at]):
+            return False
+        if self._doubt is not None:
+            raise self._doubt.with_traceback(None)
+        self._block(commands[at:], None)
+        if not self._tickets:
+            self.node.registrar.catch_up(self._caught_up)
+        return True
+
+    def _caught_up(self, error: RaftKVError | None) -> None:
+        self._doubt = error
+        self.resume()
+        self._doubt = None
 
     def _check_debugging(self, command: Command, argv: Argv) -> None:
         """``redis-cli --ldb`` passes over the refusal of SCRIPT DEBUG, and sends the script all the same."""
@@ -311,9 +326,14 @@ class Connection(Turns):
 
     def _refuse(self, argv: Argv, error: RaftKVError) -> None:
         """A command that cannot run; inside MULTI it spoils the transaction."""
+        client = self.client
         self.node.account.count_rejected(argv)
-        if self.client.transaction is not None:
-            self.client.transaction_failed = True
+        self.node.guard.note(client, error)
+        if client.transaction is not None:
+            client.transaction_failed = True
+            if (error is self._doubt or isinstance(error, AuthError)) and ends_transaction(lookup(argv), argv):
+                leave_transaction(client)
+                self._judge()
         self.reply(error)
 
     def _start_data(self, command: Command, commands: list[Argv], at: int) -> int:
@@ -338,27 +358,37 @@ class Connection(Turns):
         if patience is not None:
             wait(self, command, commands[at], patience)
             return 1
-        end = at + 1
+        end, rights = at + 1, self.client.rights
         if self.plain and not self._routing.detour:
             while end < len(commands) and self._routing.classify({commands[end][0]}) == kind:
+                if rights is not None and not passes(rights, commands[end]):
+                    break
                 end += 1
-        self._start(kind, commands[at:end], end - at, None, None, commands[end - 1][0], mute=self._muted())
+        together, counts = commands[at:end], None
+        if rights is not None:
+            counts = Counter([argv[0] for argv in together])
+            together[0] = self.node.guard.limited(self.client, together[0])
+        self._start(kind, together, end - at, None, counts, commands[end - 1][0], mute=self._muted())
         if end - at == 1:
             self.client.seat.last_command = command.full_name  # of a container the name alone would not say it
         return end - at
 
-    def _execute(self, command: Command, argv: Argv) -> None:
+    def _execute(self, command: Command, argv: Argv) -> bool:
+        """False when it has to wait for what is under way."""
         client, node = self.client, self.node
         client.seat.last_command = command.full_name
         if client.transaction is not None and command.full_name not in _IMMEDIATE:
             client.transaction.append([argv[0], self.context.numbered(argv[1])] if command.name == "SELECT" else argv)
             self.reply(QUEUED)
-            return
+            return True
         started = node.clock.monotonic()
         try:
             special = _SPECIAL.get(command.full_name)
-            result = command.function(self.context, argv) if special is None else special(self, argv)
+            result = self.context.run(command, argv) if special is None else special(self, argv)
         except RaftKVError as error:
+            if self._tickets:  # a session's request that was refused must not overtake those before it
+                return False
+            node.guard.note(client, error)
             result = error
         if isinstance(result, Awaitable):
             self._blocked = True
@@ -367,6 +397,7 @@ class Connection(Turns):
             self._start_session_request(argv, result)
         elif result is not PENDING:
             self.finish(command, argv, started, result)
+        return True
 
     def _start_session_request(self, argv: Argv, request: SessionRequest) -> None:
         """Requests of a session that follow each other need not wait: the log keeps their order, the tickets the
@@ -403,6 +434,13 @@ class Connection(Turns):
             self._parser.unauthenticated()
             return
         self._parser.authenticated()
+        was_broken = bool(self._backlog) and not self._backlog[-1][0]  # while a slow password was checked
+        if was_broken:
+            self._backlog.pop()
         held_back = self._parser.feed(b"")
         if held_back:
             self._backlog.append((held_back, None))
+        if was_broken and self._parser.error is not None:
+            self._backlog.append(([], None))
+        elif was_broken and not (self.reading or self._closed):
+            self.read(True)

@@ -14,6 +14,7 @@ from typing import Final
 from raftkv.config import Settings
 from raftkv.config_values import listening_hosts, split_address
 from raftkv.protocol.parser import Limits
+from raftkv.server.access import Guard
 from raftkv.server.clients import Client, ClientRegistry
 from raftkv.server.connections.waiting import StartingNode, Waiting
 from raftkv.server.telemetry import Metrics, Progress
@@ -23,21 +24,23 @@ WAITING_MAX: Final = 1024
 
 
 def limits_of(settings: Settings) -> Limits:
-    """What a client that has just connected may declare."""
+    """What a client that has just connected may declare, until it is known to be logged in."""
     return Limits(
         bulk=settings.proto_max_bulk_len,
         query_buffer=settings.client_query_buffer_limit,
-        unauthenticated=bool(settings.requirepass),
+        unauthenticated=True,
     )
 
 
 class Door:
     """The listening socket, and who is behind it."""
 
-    def __init__(self, settings: Settings, clients: ClientRegistry, metrics: Metrics, progress: Progress) -> None:
-        """``clients`` and ``metrics`` are the node's to be."""
+    def __init__(
+        self, settings: Settings, clients: ClientRegistry, metrics: Metrics, progress: Progress, guard: Guard
+    ) -> None:
+        """``clients``, ``metrics`` and ``guard`` are the node's to be."""
         self.settings = settings
-        self.node = StartingNode(settings, metrics, progress)
+        self.node = StartingNode(settings, metrics, progress, guard)
         self._clients = clients
         self._server: asyncio.Server | None = None
         self._serve: Callable[[Client | None], asyncio.Protocol] | None = None

@@ -10,9 +10,11 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import TABLE, Argv, lookup
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.batch import OPEN, PLAIN, SESSION_ID_BYTES, Group, Run
+from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command
-from raftkv.protocol.replies import Reply
-from raftkv.server.clients import GroupTicket
+from raftkv.protocol.replies import Raw, Reply
+from raftkv.server.access import signature
+from raftkv.server.clients import Client, GroupTicket
 from raftkv.server.connections.blocking import patience_ms, wait
 from raftkv.server.connections.transactions import exec_, is_answered, run_reply
 from raftkv.server.connections.turns import PENDING, PipelineTicket, Turns
@@ -56,18 +58,22 @@ def session_open(connection: Turns, argv: Argv) -> Reply:
     """RAFT.SESSION OPEN: a new session, replicated."""
     ttl_ms = connection.node.settings.session_ttl_s * 1000
     group = Group(OPEN, 0, 0, b"", numbers=(ttl_ms,))
-    done = connection.later(lookup(argv), argv, lambda identity: identity)
+    done = connection.later(lookup(argv), argv, lambda identity: _signed(connection.client, identity))
     connection.writer.submit(GroupTicket(group, [], connection.client.proto, done))
     return PENDING
 
 
+def _signed(client: Client, answer: bytes | Raw) -> bytes:
+    identity: bytes = ReplyParser().feed(encode(answer, 2))[0]
+    return identity + signature(client, identity)
+
+
 def session_run(connection: Turns, argv: Argv) -> Reply:
     """RAFT.SESSION RUN id sequence acknowledged command [arg ...]: at most once, with the first attempt's reply."""
+    client, guard, inner = connection.client, connection.node.guard, argv[5:]
     run = _parse_run(argv)
-    inner = argv[5:]
     if inner[0].upper() == b"EXEC" and len(inner) == 1:
         return exec_(connection, inner, run)
-    client = connection.client
     if client.transaction is not None:
         raise CommandError("RAFT.SESSION RUN inside MULTI takes EXEC only")
     if lookup(inner).scope != "data":
@@ -78,6 +84,7 @@ def session_run(connection: Turns, argv: Argv) -> Reply:
     if waits(connection, argv):
         wait(connection, lookup(inner), inner, patience_ms(lookup(inner), inner) or 0, run)
         return PENDING
+    inner = guard.limited(client, inner)
     return SessionRequest(inner, Group(PLAIN, client.db, 1, encode_command(inner), run=run))
 
 
@@ -93,6 +100,8 @@ def waits(connection: Turns, argv: Argv) -> bool:
 def _parse_run(argv: Argv) -> Run:
     try:
         identity = bytes.fromhex(argv[2].decode())
+        if len(identity) == 2 * SESSION_ID_BYTES:  # with its signature
+            identity = identity[:SESSION_ID_BYTES]
     except ValueError:
         identity = b""
     if len(identity) != SESSION_ID_BYTES:

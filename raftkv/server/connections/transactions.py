@@ -69,6 +69,10 @@ def exec_(connection: Turns, argv: Argv, run: Run | None = None) -> Reply:
     if not queue and not watches:
         return []
     commands = [lookup(one) for one in queue]
+    guard = connection.node.guard
+    if client.rights is not None:  # they may have changed since the commands were queued
+        for command, one in zip(commands, queue, strict=True):
+            guard.check(client, command, one)
     refusal = connection.node.routing.refusal(*commands)
     if refusal is not None and not is_answered(connection, run):
         raise CommandError(f"Transaction discarded because of: {refusal}", code="EXECABORT")
@@ -77,7 +81,7 @@ def exec_(connection: Turns, argv: Argv, run: Run | None = None) -> Reply:
             "Transaction discarded because of: it selects an eventual database, or leaves one", code="EXECABORT"
         )
     replicated = [one.scope == "data" or one.name == "SELECT" for one in commands]
-    data = [one for one, is_data in zip(queue, replicated, strict=True) if is_data]
+    data = [guard.limited(client, one) for one, is_data in zip(queue, replicated, strict=True) if is_data]
     if run is not None and len(data) < len(queue):
         raise CommandError("a session's transaction may hold data commands only")
 
@@ -130,11 +134,12 @@ def _merge(
 
 def _run_here(connection: Turns, command: Command, argv: Argv) -> Reply:
     try:
-        reply = command.function(ServerContext(connection.node, connection.client, may_block=False), argv)
+        connection.node.guard.check(connection.client, command, argv)  # as it is after the wait for the log
+        reply = ServerContext(connection.node, connection.client, may_block=False).run(command, argv)
     except RaftKVError as error:
         return error
     if isinstance(reply, Awaitable):
-        close = getattr(reply, "close", None)
+        close = getattr(reply, "close", None) or getattr(reply, "cancel", None)
         if close is not None:
             close()
         return CommandError(f"'{command.full_name.lower()}' cannot run inside a transaction")

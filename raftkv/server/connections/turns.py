@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import dropwhile, islice
 from typing import Any, Final
 
+from raftkv.access.scripts import unwrapped
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.errors import RaftKVError
 from raftkv.fast.plain import Lane
@@ -92,6 +93,7 @@ class Turns(Outlet):
         self.plain = (
             client.authenticated and client.transaction is None and client.reply_on and not client.reply_skip
             and not client.only_listens and not client.debugs and (client.tracking is None or client.tracking.broadcast)
+            and (self.node.guard.sure or client.eventual)
         )  # fmt: skip
         self._lane = client.seat.lane = None
 
@@ -178,6 +180,8 @@ class Turns(Outlet):
         """What blocked is over."""
         self._blocked = False
         self._pump()
+        if not (self.reading or self._closed or self._blocked or self._tickets):
+            self.read(True)
 
     def _pump(self) -> None:
         backlog = self._backlog
@@ -289,6 +293,6 @@ class KeptTicket(PipelineTicket):
 def note_reads(connection: Turns, commands: Iterable[Argv], *, here: bool = True) -> None:
     """The client has read with these just now, and is told when that changes. ``here``: on the state of this node."""
     client, tracking = connection.client, connection.node.tracking
-    found = ((lookup(argv), argv) for argv in commands)
+    found = ((lookup(argv), argv) for argv in map(unwrapped, commands))
     keys = [key for command, argv in found if not command.write for key in command.keys_of(argv)]
     (tracking.read if here and not client.eventual else tracking.read_elsewhere)(client, keys)

@@ -7,17 +7,19 @@ of themselves holds when the node serves. Some ask INFO for ``loading``, and wai
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, Protocol, cast
 
 from raftkv import __version__
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.config import Settings
-from raftkv.errors import AuthError, RaftKVError
+from raftkv.errors import RaftKVError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import Limits, RequestParser
 from raftkv.protocol.replies import Reply
 from raftkv.replicator import ReplicationStatus
+from raftkv.server.access import Guard
 from raftkv.server.clients import Client
 from raftkv.server.commands.common import text
 from raftkv.server.commands.connection import REDIS_VERSION
@@ -44,7 +46,8 @@ class LoadingError(RaftKVError):
 class StartingNode:
     """As much of a node as greetings ask for."""
 
-    def __init__(self, settings: Settings, metrics: Metrics, progress: Progress) -> None:
+    def __init__(self, settings: Settings, metrics: Metrics, progress: Progress, guard: Guard) -> None:
+        self.guard = guard
         self.settings = settings
         self.metrics = metrics
         self.progress = progress
@@ -92,37 +95,67 @@ class Waiting(asyncio.Protocol):
         self._next_id = next_id
         self._misled = False
         """Something was refused that commands to come may rest on."""
+        self._commands: deque[Argv] = deque()
+        self._login: asyncio.Task[None] | None = None
+        """A password is being checked."""
+        self._serve: Callable[[Client | None], Any] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         self.client = Client(
             id=self._next_id(), address=address_of(transport.get_extra_info("peername")), local_address="", created=0.0,
-            close=self.transport.close, write=self.transport.write, authenticated=not self._room.node.settings.requirepass,
+            close=self.transport.close, write=self.transport.write,
         )  # fmt: skip
+        self._room.node.guard.welcome(self.client)
         self._room.entered(self)
 
     def connection_lost(self, _exc: Exception | None) -> None:
         self._room.left(self)
+        if self._login is not None:
+            self._login.cancel()
 
     def data_received(self, data: bytes) -> None:
-        commands = self._parser.feed(data)
-        while commands and not self.client.closing:
-            locked = not self.client.authenticated
-            self.transport.write(encode(self._answer(commands.pop(0)), self.client.proto))
-            if locked and self.client.authenticated:
-                self._parser.authenticated()
-                commands += self._parser.feed(b"")
+        self._commands += self._parsed(data)
+        while self._commands and self._login is None and not self.client.closing:
+            reply = self._answer(self._commands.popleft())
+            if isinstance(reply, Awaitable):
+                self.transport.pause_reading()
+                self._login = asyncio.ensure_future(self._answer_later(reply))
+            else:
+                self.transport.write(encode(reply, self.client.proto))
+                self._commands += self._parsed(b"")
+        if self._login is not None:
+            return
         if self._parser.error is not None:
             self.transport.write(encode(self._parser.error, 2))
         if self._parser.error is not None or self.client.closing:
             self.transport.close()
 
+    def _parsed(self, data: bytes) -> list[Argv]:
+        """With what was too large to be declared before the login."""
+        if self.client.authenticated and self._parser.limits.unauthenticated:
+            self._parser.authenticated()
+            return self._parser.feed(data)
+        return self._parser.feed(data) if data else []
+
+    async def _answer_later(self, work: Awaitable[Reply]) -> None:
+        try:
+            reply = await work
+        except RaftKVError as error:
+            reply = error
+        self._login = None
+        if not self.transport.is_closing():
+            self.transport.write(encode(reply, self.client.proto))
+            self.transport.resume_reading()
+            self.data_received(b"")
+        if self._serve is not None:
+            self.hand_over(self._serve)
+
     def _answer(self, argv: Argv) -> Reply:
         node = self._room.node
         try:
             command = lookup(argv)
-            if not self.client.authenticated and "no_auth" not in command.flags:
-                raise AuthError("Authentication required.")
+            node.guard.check(self.client, command, argv)
             if command.name == "INFO":
                 return node.info()
             if command.full_name in GREETINGS:
@@ -139,6 +172,9 @@ class Waiting(asyncio.Protocol):
 
     def hand_over(self, serve: Callable[[Client | None], Any]) -> None:
         """To the node; one that is in the middle of a command, or of what it began with a refused one, is closed instead."""
+        if self._login is not None:
+            self._serve = serve
+            return
         if self._parser.buffered or self._misled or self.transport.is_closing():
             self.transport.close()
             return

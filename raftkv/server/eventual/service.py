@@ -272,7 +272,9 @@ class EventualDatabases:
     def _context(self, database: int) -> Context:
         keyspace = self.store.keyspace
         keyspace.now_ms = self.store.clock.now_ms
-        return Context(keyspace, database, 0, self._rng, self.runner, publish=self.publish)
+        return Context(
+            keyspace, database, 0, self._rng, self.runner, publish=self.publish, refused=self._machine.refused
+        )
 
     def _run_singles(self, singles: Singles, started: float) -> None:
         context = self._context(singles.database)

@@ -96,6 +96,8 @@ def _connections() -> tuple[Metric, ...]:
                _one(lambda s: s.metrics.protocol_errors)),
         Metric("raftkv_auth_failures_total", "counter", "AUTH or HELLO with a wrong password.",
                _one(lambda s: s.metrics.auth_failures)),
+        Metric("raftkv_access_denied_total", "counter", "Commands that their user may not run.",
+               _one(lambda s: s.metrics.access_denied)),
         Metric("raftkv_network_received_bytes_total", "counter", "Bytes from clients.",
                _one(lambda s: s.metrics.bytes_in)),
         Metric("raftkv_network_sent_bytes_total", "counter", "Bytes to clients.",

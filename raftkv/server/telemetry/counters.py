@@ -159,6 +159,7 @@ class Metrics:
         "_fsync_lock",
         "_samples",
         "_stats",
+        "access_denied",
         "apply_seconds",
         "auth_failures",
         "batch_bytes",
@@ -187,6 +188,7 @@ class Metrics:
         self.commands_moved = 0
         self.protocol_errors = 0
         self.auth_failures = 0
+        self.access_denied = 0
         self.slow_readers_closed = 0
         self.idle_clients_closed = 0
         self.batch_commands = Histogram(BATCH_COMMANDS_BOUNDS)
@@ -278,6 +280,7 @@ class Metrics:
         self.errors.clear()
         self._samples.clear()
         self.bytes_in = self.bytes_out = self.commands_forwarded = self.commands_moved = 0
+        self.access_denied = 0
         self.protocol_errors = self.auth_failures = self.slow_readers_closed = self.idle_clients_closed = 0
         self.snapshots_failed = 0
         for histogram in (self.batch_commands, self.batch_bytes, self.apply_seconds, self.snapshot_seconds):

@@ -6,6 +6,7 @@ https://redis.io/docs/latest/commands/slowlog-get/. Passwords never reach it (:f
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -19,7 +20,13 @@ ARGUMENT_BYTES_MAX: Final = 128
 """Bytes kept of one argument; a longer one is cut and says how many more there were."""
 
 _REDACTED: Final = b"(redacted)"
-_SECRET_SETTINGS: Final = frozenset({b"requirepass", b"masterauth", b"peer_secret", b"peer-secret"})
+_PLAIN_RULE: Final = re.compile(
+    rb"(?i)[-+~%&(][^<>]*|\)|(on|off|nopass|role:\w+|(all|no|reset|clear)(pass|keys|channels|commands|selectors)?)\)?"
+)
+"""What is no such rule may be a password that lacks its mark."""
+_SECRET_SETTINGS: Final = frozenset(
+    {b"requirepass", b"masterauth", b"peer_secret", b"peer-secret", b"admin_password", b"admin-password"}
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +91,7 @@ class Slowlog:
 
 
 def redacted(argv: Sequence[bytes]) -> Sequence[bytes]:
-    """``argv`` with passwords replaced: of AUTH, of HELLO and MIGRATE with AUTH, of CONFIG SET of a secret setting."""
+    """``argv`` with passwords replaced: of AUTH and ACL SETUSER, of HELLO and MIGRATE with AUTH, of CONFIG SET of a secret setting."""
     words = [word.lower() for word in argv[:2]]
     if words[0] == b"auth":
         return [argv[0], *([_REDACTED] * (len(argv) - 1))]
@@ -95,6 +102,8 @@ def redacted(argv: Sequence[bytes]) -> Sequence[bytes]:
     if words[0] == b"hello":
         at = next((i for i, word in enumerate(argv) if i > 1 and word.lower() == b"auth"), len(argv))
         return [_REDACTED if at < i <= at + 2 else word for i, word in enumerate(argv)]
+    if words == [b"acl", b"setuser"]:
+        return [*argv[:3], *(word if _PLAIN_RULE.fullmatch(word) else _REDACTED for word in argv[3:])]
     if words == [b"config", b"set"]:
         return [_REDACTED if i > 2 and argv[i - 1].lower() in _SECRET_SETTINGS else w for i, w in enumerate(argv)]
     return argv

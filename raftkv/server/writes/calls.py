@@ -1,4 +1,5 @@
-"""What a node asks other members to do, besides the writes of clients: sync the log, compact it, prepare to leave.
+"""What a node asks other members to do, besides the writes of clients: sync the log, compact it, prepare to leave,
+confirm a change of users.
 
 A call may be done twice, or for nothing: both are harmless. So an answer that is lost is an error, and who still wants
 the outcome asks again. Calls and answers share the links with forwarded writes; their first byte tells them apart.
@@ -28,7 +29,7 @@ GRACE_S: Final = 1.0
 COMPACT_S: Final = 600.0
 """How long an answer to a compaction is waited for: a snapshot of a large state takes minutes."""
 
-Task: TypeAlias = Literal["sync", "compact", "part"]
+Task: TypeAlias = Literal["sync", "compact", "part", "users"]
 CallDone: TypeAlias = Callable[[Compacted | None, RaftKVError | None], None]
 
 
@@ -39,7 +40,7 @@ class _Message(msgspec.Struct, array_like=True):
     task: Task
     is_answer: bool
     index: int = 0
-    """sync: the committed entry that must be on disk."""
+    """sync: the committed entry that must be on disk; users: that must count."""
     compacted: tuple[int, int, int] | None = None
     error: tuple[str, str, bool] | None = None
     """(code, message, definite)."""
@@ -69,6 +70,8 @@ class PeerCalls:
         self._asked: dict[int, _Asked] = {}
         self.part: Callable[[Callable[[], None]], None] = lambda done: done()
         """Prepares this node for its removal."""
+        self.enforce: Callable[[int, Callable[[RaftKVError | None], None]], None] = raft.await_applied
+        """Calls back when the change of users in an entry counts at this node."""
 
     def ask(self, peer: str, task: Task, index: int, done: CallDone) -> None:
         """Have ``peer`` sync its log up to the committed entry ``index``, or compact it (``index`` 0)."""
@@ -129,6 +132,9 @@ class PeerCalls:
 
         if call.task == "sync":
             self._raft.await_synced(call.index, lambda error: answer(None, error))
+            return
+        if call.task == "users":
+            self.enforce(call.index, lambda error: answer(None, error))
             return
         if call.task == "part":
             self.part(lambda: answer(None, None))

@@ -22,6 +22,7 @@ from raftkv.errors import RaftKVError
 from raftkv.machine.alarms import Alarms
 from raftkv.protocol.encoder import encode
 from raftkv.replicator import Compacted, DiskStatus, MembershipChange, OpenSnapshot, PeerStatus, ReplicationStatus
+from raftkv.server.access import Guard
 from raftkv.server.clients.client import Client
 from raftkv.server.clients.registry import ClientRegistry
 from raftkv.server.context import ServerContext
@@ -191,7 +192,7 @@ class FakeMetrics:
 
 @dataclass
 class FakeNode:
-    settings: Settings = field(default_factory=lambda: Settings(node_id="n1", peers=PEERS))
+    settings: Settings
     clock: FakeClock = field(default_factory=FakeClock)
     replicator: FakeReplicator = field(default_factory=FakeReplicator)
     machine: FakeMachine = field(default_factory=FakeMachine)
@@ -222,6 +223,8 @@ class FakeNode:
 
     def __post_init__(self) -> None:
         self.tracking = Tracking(SimpleNamespace(listen=lambda *_, **__: None), self.clients, lambda _: None)
+        self.guard = Guard(self.settings, self.clock, self.clients, self.metrics)
+        self.guard.sure = True
         self.saves = Saves(self.replicator, self.clock, begun_s=WALL_MS // 1000 - 100)
 
     def client_address(self, node_id: str) -> str:
@@ -231,7 +234,7 @@ class FakeNode:
         self.pauses.append((until, writes_only))
 
     def change_settings(self, settings: Settings) -> None:
-        self.settings = settings
+        self.settings = self.guard.settings = settings
 
     def statistics(self) -> Statistics:
         return self.stats
@@ -246,8 +249,8 @@ class FakeNode:
 class Harness:
     """One client's connection to one node."""
 
-    def __init__(self) -> None:
-        self.node = FakeNode()
+    def __init__(self, directory) -> None:
+        self.node = FakeNode(Settings(node_id="n1", peers=PEERS, data_dir=directory))
         self.closed: list[int] = []
         self.client = self.connect()
 
@@ -264,7 +267,7 @@ class Harness:
 
     def set(self, **settings: Any) -> None:
         """Change settings of the node."""
-        self.node.settings = replace(self.node.settings, **settings)
+        self.node.change_settings(replace(self.node.settings, **settings))
 
     def call(self, *words: bytes, client: Client | None = None) -> Any:
         """The reply to a command, as the connection would get it; raises what the command raises."""
@@ -285,8 +288,8 @@ async def _value(reply: Any) -> Any:
 
 
 @pytest.fixture
-def server() -> Harness:
-    return Harness()
+def server(tmp_path_factory) -> Harness:
+    return Harness(tmp_path_factory.getbasetemp())
 
 
 def _answer(server: Harness, connection: socket.socket) -> None:

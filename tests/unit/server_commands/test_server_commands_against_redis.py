@@ -19,7 +19,7 @@ from raftkv.commands.instead import INSTEAD
 from raftkv.commands.registry import all_commands
 from raftkv.errors import RaftKVError
 from raftkv.protocol.encoder import encode, encode_command
-from raftkv.server.commands.introspection import info_entry, is_container, wire_name, with_subcommands
+from raftkv.server.commands.introspection import info_entry, is_container, with_subcommands
 
 pytestmark = [
     pytest.mark.integration,
@@ -62,9 +62,6 @@ NOT_COMPARED = {
     "SPUBLISH a b": "this Redis Cluster has no slots",
     "WAIT 0 0": "the number of replicas differs",
 }
-
-OTHER_CATEGORIES = {"asking", "command", "lastsave", "readonly", "readwrite", "role"}
-"""Categories are derived from flags and group; Redis gives these further ones by hand."""
 
 
 @pytest.fixture(scope="module")
@@ -151,10 +148,10 @@ def test_replies(server, redis_port, line, proto):
         for one in with_subcommands(all_commands())
         if one.scope == "server" and one.group not in {"raft", "sentinel"}
     ],
-    ids=wire_name,
+    ids=lambda one: one.wire_name,
 )
 def test_declarations(redis_port, one):
-    raw = ask(redis_port, [b"COMMAND", b"INFO", wire_name(one).encode()])[0]
+    raw = ask(redis_port, [b"COMMAND", b"INFO", one.wire_name.encode()])[0]
     reader = hiredis.Reader()
     reader.feed(raw)
     (theirs,) = reader.gets()
@@ -165,7 +162,7 @@ def test_declarations(redis_port, one):
     assert ours[1] == theirs[1]
     assert ours[3:6] == theirs[3:6]
     assert {flag.encode() for flag in ours[2]} == set(theirs[2])
-    if wire_name(one).split("|")[0] not in OTHER_CATEGORIES and not is_container(one):
+    if not is_container(one):
         assert {category.encode() for category in ours[6]} == set(theirs[6])
 
 

@@ -9,7 +9,7 @@ from raftkv.config import Secret
 from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import SetReply
-from raftkv.server.commands.introspection import find, is_container, wire_name, with_subcommands
+from raftkv.server.commands.introspection import find, is_container, with_subcommands
 from raftkv.server.commands.syntax import parse_syntax
 
 
@@ -172,7 +172,7 @@ class TestSyntax:
         with pytest.raises(ValueError, match="in the syntax"):
             parse_syntax(syntax)
 
-    @pytest.mark.parametrize("one", with_subcommands(all_commands()), ids=wire_name)
+    @pytest.mark.parametrize("one", with_subcommands(all_commands()), ids=lambda one: one.wire_name)
     def test_every_declared_syntax_parses(self, one):
         arguments = parse_syntax(one.syntax)
         needed = sum(not argument.optional for argument in arguments)

@@ -15,11 +15,11 @@ _READ, _WRITE = ("RO access",), ("RW access update",)
 """What most do."""
 
 _OTHERS: Final = {
-    ("RO",): "EXISTS HEXISTS HLEN HSTRLEN LLEN SCARD SISMEMBER STRLEN TOUCH TYPE WATCH XLEN ZCARD",
+    ("RO",): "EXISTS HEXISTS HLEN HSTRLEN LLEN MEMORY OBJECT SCARD SISMEMBER STRLEN TOUCH TYPE WATCH XLEN ZCARD",
     ("RW insert",): "APPEND HSETNX LINSERT LPUSH LPUSHX PFADD RPUSH RPUSHX SADD",
     (
         "RW update",
-    ): "EXPIRE EXPIREAT GEOADD HMSET HSET LSET PERSIST PEXPIRE PEXPIREAT SETRANGE XACK XADD XCLAIM XSETID ZADD",
+    ): "EXPIRE EXPIREAT GEOADD HMSET HSET LSET PERSIST PEXPIRE PEXPIREAT SETRANGE XACK XADD XCLAIM XGROUP XSETID ZADD",
     ("RW delete",): "HDEL LREM LTRIM SREM XAUTOCLAIM XDEL XTRIM ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE",
     (
         "RW access delete",
@@ -60,7 +60,7 @@ _BY_NAME: Final = {name: uses for uses, names in _OTHERS.items() for name in nam
 
 def uses_of(one: Command) -> tuple[list[str], ...]:
     """For each of a command's key specifications."""
-    return tuple(use.split() for use in _BY_NAME.get(one.name, _WRITE if one.write else _READ))
+    return tuple(use.split() for use in _BY_NAME.get(one.parent or one.name, _WRITE if one.write else _READ))
 
 
 def uses_in(one: Command, words: Argv, keys: int) -> list[list[str]]:
@@ -68,7 +68,7 @@ def uses_in(one: Command, words: Argv, keys: int) -> list[list[str]]:
     if one.name == "BITFIELD":
         writes = not {b"SET", b"INCRBY"}.isdisjoint(map(bytes.upper, words[2:]))
         return [["RW", "access", "update"] if writes else ["RO", "access"]]
-    if one.name == "SET":
+    if one.full_name == "SET":
         return [["RW", "access", "update"] if b"GET" in map(bytes.upper, words[3:]) else ["OW", "update"]]
     uses = uses_of(one)
     return [uses[min(place, len(uses) - 1)] for place in range(keys)]

@@ -1,0 +1,24 @@
+"""The three ready roles. ``role:readonly`` in ACL SETUSER stands for its rules, and further rules may follow."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.access.users import ALL_CHANNELS, ALL_KEYS, EVERYTHING, READ, Selector
+
+_READWRITE: Final = (
+    b"+@all", b"-@dangerous",
+    # Dangerous only in that they may be slow, or tell about the cluster; clients and frameworks need them.
+    b"+keys", b"+sort", b"+sort_ro", b"+info", b"+role", b"+sentinel",
+    # A function runs with the rights of whoever calls it.
+    b"-function|load", b"-function|restore", b"-function|delete", b"-function|flush", b"-script|flush",
+)  # fmt: skip
+_READONLY: Final = (
+    *_READWRITE, b"-@write", b"-eval", b"-evalsha", b"-fcall", b"-script|load", b"-publish", b"-spublish",
+)  # fmt: skip
+
+ROLES: Final = {
+    "admin": EVERYTHING,
+    "readwrite": Selector(_READWRITE, ALL_KEYS, ALL_CHANNELS),
+    "readonly": Selector(_READONLY, ((b"*", READ),), ALL_CHANNELS),
+}

@@ -1,0 +1,241 @@
+"""The language of ACL SETUSER, ACL LIST and ACL files, read and written.
+
+Meanings and error texts are those of Redis 7.0: https://redis.io/docs/latest/commands/acl-setuser/. Rules about commands
+are shown in the order in which they were given, as Redis does since 7.2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final, TypeAlias
+
+from msgspec.structs import replace
+
+from raftkv.access.passwords import SALT_BYTES, hashed, is_hash, matching
+from raftkv.access.roles import ROLES
+from raftkv.access.users import ALL_CHANNELS, ALL_KEYS, READ, WRITE, Selector, User
+from raftkv.commands.args import shown
+from raftkv.commands.glob import PATTERN_BYTES_MAX
+from raftkv.commands.registry import TABLE, all_categories
+from raftkv.errors import CommandError
+
+Entropy: TypeAlias = Callable[[int], bytes]
+"""So many bytes that nobody can guess."""
+
+NAME_BYTES_MAX: Final = 256
+_SYNTAX: Final = "Syntax error"
+_UNKNOWN: Final = "Unknown command or category name in ACL"
+_SHORT: Final = {b"allkeys": b"~*", b"allchannels": b"&*", b"allcommands": b"+@all", b"nocommands": b"-@all"}
+_MARKS: Final = {READ | WRITE: b"~", READ: b"%R~", WRITE: b"%W~"}
+_WITHOUT_EFFECT: Final = frozenset({b"", b"sanitize-payload", b"skip-sanitize-payload"})
+"""RESTORE always checks what it is given."""
+
+
+class RuleError(CommandError):
+    """One rule is wrong; whoever knows which one says so."""
+
+
+def name_of(word: bytes) -> str:
+    """The name for a new user. Raises CommandError."""
+    if _has_spaces(word):
+        raise CommandError("Usernames can't contain spaces or null characters")
+    name = word.decode("utf-8", "surrogateescape")
+    if not name.isprintable() or not 0 < len(word) <= NAME_BYTES_MAX:
+        raise CommandError(f"a user's name is printable UTF-8 of 1 to {NAME_BYTES_MAX} bytes")
+    return name
+
+
+def changed(user: User, rules: Sequence[bytes], entropy: Entropy) -> User:
+    """The user after these rules. Slow where they have passwords. Raises CommandError."""
+    user = replace(user, secret=user.secret or entropy(SALT_BYTES))
+    for rule in _joined(rules):
+        try:
+            user = _with_rule(user, rule, entropy)
+        except RuleError as error:
+            told = "(password)" if rule[:1] in b"<>" else shown(rule)
+            raise CommandError(f"Error in ACL SETUSER modifier '{told}': {error.message}") from None
+    return user
+
+
+def _joined(rules: Sequence[bytes]) -> Iterator[bytes]:
+    """A selector in parentheses may be given as several words."""
+    words = iter(rules)
+    for first in words:
+        parts = [first]
+        while first.startswith(b"(") and not parts[-1].endswith(b")"):
+            word = next(words, None)
+            if word is None:
+                raise CommandError(f"Unmatched parenthesis in acl selector starting at '{shown(first)}'.")
+            parts.append(word)
+        yield b" ".join(parts)
+
+
+def _with_rule(user: User, rule: bytes, entropy: Entropy) -> User:
+    word = rule.lower()
+    if word in _WITHOUT_EFFECT:
+        return user
+    if word in {b"on", b"off"}:
+        return replace(user, enabled=word == b"on")
+    if word in {b"nopass", b"resetpass"}:
+        return replace(user, nopass=word == b"nopass", passwords=())
+    if word == b"reset":
+        return User(secret=user.secret)
+    if word == b"clearselectors":
+        return replace(user, selectors=user.selectors[:1])
+    if word.startswith(b"role:"):
+        role = ROLES.get(word[5:].decode(errors="replace"))
+        if role is None:
+            raise RuleError(f"the roles are {', '.join(ROLES)}")
+        return replace(user, selectors=(role,))
+    if rule[:1] in b"><#!":
+        return _with_password(user, rule[:1], rule[1:], entropy)
+    words = rule[1:-1].split() if rule.startswith(b"(") else [rule]
+    for one in words:
+        _check_names(one.lower())
+    if rule.startswith(b"("):
+        return replace(user, selectors=(*user.selectors, extended(Selector(), words)))
+    return replace(user, selectors=(extended(user.selectors[0], words), *user.selectors[1:]))
+
+
+def _with_password(user: User, mark: bytes, text: bytes, entropy: Entropy) -> User:
+    if mark in b"#!" and not is_hash(text):
+        raise RuleError(
+            "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
+        )
+    if mark in b">#":
+        new = text if mark == b"#" else hashed(text, user.passwords, entropy(SALT_BYTES))
+        return replace(user, nopass=False, passwords=tuple(dict.fromkeys((*user.passwords, new))))
+    gone = [text] if mark == b"!" else matching(text, user.passwords)
+    left = tuple(one for one in user.passwords if one not in gone)
+    if left == user.passwords:
+        raise RuleError("The password you are trying to remove from the user does not exist")
+    return replace(user, passwords=left)
+
+
+def _check_names(rule: bytes) -> None:
+    """That a rule about commands names what there is."""
+    if not rule.startswith((b"+", b"-")):
+        return
+    if rule[1:2] == b"@":
+        if rule[2:].decode(errors="replace") not in {"all", *all_categories()}:
+            raise RuleError(_UNKNOWN)
+        return
+    name, bar, second = rule[1:].partition(b"|")
+    command = TABLE.get(name)
+    if command is None:
+        raise RuleError(_UNKNOWN)
+    if not bar or second in command.subcommands:
+        return
+    if rule.startswith(b"+") and second.rpartition(b"|")[0] in command.subcommands:
+        raise RuleError("Allowing first-arg of a subcommand is not supported")
+    if rule.startswith(b"+") and not second:
+        raise RuleError(_SYNTAX)
+    if rule.startswith(b"-") or command.subcommands or b"|" in second:
+        raise RuleError(_UNKNOWN)
+
+
+# ------------------------------------------------------------------ selectors
+def extended(selector: Selector, rules: Sequence[bytes]) -> Selector:
+    """The selector after these rules. It does not ask which commands there are, so a replica may do it. Raises RuleError."""
+    for given in rules:
+        rule = _SHORT.get(given.lower(), given)
+        word = rule.lower()
+        if _has_spaces(rule):
+            raise RuleError(_SYNTAX)
+        if len(rule) > PATTERN_BYTES_MAX:
+            raise RuleError(f"a rule may have {PATTERN_BYTES_MAX} bytes")
+        if word == b"resetkeys":
+            selector = replace(selector, keys=())
+        elif word == b"resetchannels":
+            selector = replace(selector, channels=())
+        elif rule.startswith((b"~", b"%")):
+            selector = replace(selector, keys=_with_keys(selector.keys, rule))
+        elif rule.startswith(b"&"):
+            selector = replace(selector, channels=_with_channels(selector.channels, rule[1:]))
+        elif rule.startswith((b"+", b"-")):
+            before = () if word[1:] == b"@all" else selector.commands
+            selector = replace(selector, commands=(*(one for one in before if one[1:] != word[1:]), word))
+        else:
+            raise RuleError(_SYNTAX)
+    return selector
+
+
+def _with_keys(keys: tuple[tuple[bytes, int], ...], rule: bytes) -> tuple[tuple[bytes, int], ...]:
+    if rule == b"~*":
+        return ALL_KEYS
+    if keys == ALL_KEYS:
+        raise _after_all("keys", "patterns")
+    marks, tilde, pattern = rule.partition(b"~")
+    letters = marks[1:].upper() if marks else b"RW"
+    if not tilde or not letters or letters.strip(b"RW"):
+        raise RuleError(_SYNTAX)
+    found = dict(keys)
+    found[pattern] = found.get(pattern, 0) | READ * (b"R" in letters) | WRITE * (b"W" in letters)
+    return ALL_KEYS if ALL_KEYS[0] in found.items() else tuple(found.items())
+
+
+def _with_channels(channels: tuple[bytes, ...], pattern: bytes) -> tuple[bytes, ...]:
+    if pattern == b"*":
+        return ALL_CHANNELS
+    if channels == ALL_CHANNELS:
+        raise _after_all("channels", "channels")
+    return tuple(dict.fromkeys((*channels, pattern)))
+
+
+def _after_all(kind: str, items: str) -> RuleError:
+    return RuleError(
+        f"Adding a pattern after the * pattern (or the 'all{kind}' flag) is not valid and does not have any effect. "
+        f"Try 'reset{kind}' to start with an empty list of {items}"
+    )
+
+
+def _has_spaces(word: bytes) -> bool:
+    return word.translate(None, b" \t\n\v\f\r\0") != word
+
+
+# ------------------------------------------------------------------ written
+def parts_of(selector: Selector) -> dict[bytes, bytes]:
+    """As ACL GETUSER shows it."""
+    return {
+        b"commands": b" ".join(selector.commands),
+        b"keys": b" ".join(_MARKS[uses] + pattern for pattern, uses in selector.keys),
+        b"channels": b" ".join(b"&" + pattern for pattern in selector.channels),
+    }
+
+
+def text_of(selector: Selector) -> bytes:
+    """The rules that make it."""
+    parts = parts_of(selector)
+    reset = b"" if selector.channels == ALL_CHANNELS else b"resetchannels"
+    return b" ".join(filter(None, (parts[b"keys"], reset, parts[b"channels"], parts[b"commands"])))
+
+
+def flags_of(user: User) -> list[bytes]:
+    """``on nopass``."""
+    return [b"on" if user.enabled else b"off", *[b"nopass"] * user.nopass]
+
+
+def line_of(name: str, user: User) -> bytes:
+    """As in ACL LIST and in a file."""
+    first, *others = map(text_of, user.selectors)
+    passwords = (b"#" + one for one in user.passwords)
+    return b" ".join((b"user", name.encode(), *flags_of(user), *passwords, first, *(b"(%b)" % one for one in others)))
+
+
+def users_in(text: bytes, source: str, known: Mapping[str, User], entropy: Entropy) -> dict[str, User]:
+    """Those of a file; who is ``known`` stays the same person. Raises CommandError, which names the line."""
+    found: dict[str, User] = {}
+    for number, line in enumerate(text.splitlines(), 1):
+        words = line.split()
+        if not words or words[0].startswith(b"#"):
+            continue
+        try:
+            if len(words) < 2 or words[0].lower() != b"user":
+                raise CommandError("a line is: user NAME RULE ...")
+            name = name_of(words[1])
+            if name in found:
+                raise CommandError(f"Duplicate user '{name}' found")
+            found[name] = changed(known.get(name, User()), [b"reset", *words[2:]], entropy)
+        except CommandError as error:
+            raise CommandError(f"{source}:{number}: {error.message}") from None
+    return found

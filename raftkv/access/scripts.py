@@ -1,0 +1,82 @@
+"""Scripts of users who may not do everything.
+
+What a script calls is known only while it runs, on every replica. So the node of the client wraps the command into RAFT.AS,
+with the user's rules as they are then, and the log holds all that the judgement depends on.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final
+
+from raftkv.access.rights import Rights
+from raftkv.access.rules import extended, text_of
+from raftkv.access.users import Selector
+from raftkv.commands.registry import Argv, Command, Context, command, lookup
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import Reply
+
+AS: Final = b"RAFT.AS"
+SCRIPTS: Final = frozenset({b"EVAL", b"EVALSHA", b"FCALL", b"EVAL_RO", b"EVALSHA_RO", b"FCALL_RO"})
+_CANNOT: Final = {
+    "command": "run this command or subcommand",
+    "key": "access at least one of the keys mentioned in the command arguments",
+    "channel": "publish to the channel mentioned in the command",
+}
+
+
+def wrapped(argv: Argv, rights: Rights, caller: bytes) -> Argv:
+    """A script's command with the rights that it has; any other as it is."""
+    return [AS, _written(rights), caller, *argv] if argv[0].upper() in SCRIPTS else argv
+
+
+def unwrapped(argv: Argv) -> Argv:
+    """What the client has sent."""
+    return argv[3:] if argv[0] == AS and len(argv) > 5 and argv[3].upper() in SCRIPTS else argv
+
+
+@lru_cache(maxsize=1024)
+def _written(rights: Rights) -> bytes:
+    return b"\n".join(map(text_of, rights.selectors))
+
+
+@lru_cache(maxsize=1024)
+def _read(rules: bytes) -> Rights:
+    return Rights(tuple(extended(Selector(), line.split()) for line in rules.split(b"\n")))
+
+
+@dataclass(frozen=True, slots=True)
+class _Caller:
+    """Implements :class:`raftkv.commands.registry.Caller`."""
+
+    rights: Rights
+    name: bytes
+
+    def may(self, called: Command, argv: Argv) -> bool:
+        return self.rights.refusal(called, argv) is None
+
+    def check(self, context: Context, called: Command, argv: Argv) -> None:
+        refusal = self.rights.refusal(called, argv)
+        if refusal is not None:
+            if context.refused is not None:
+                context.refused(self.name, *refusal)
+            raise CommandError(f"The user executing the script can't {_CANNOT[refusal.reason]}")
+
+
+@command(
+    "RAFT.AS", arity=-6, flags="logged admin noscript skip_monitor", group="raft", since="raftkv 0.1.0",
+    syntax="rules caller command arg [arg ...]", complexity="Depends on the script",
+    summary="Run EVAL, FCALL or one of their relatives under ACL rules, one selector a line. A node does this to the scripts of "
+    "users with limits.",
+)  # fmt: skip
+def run_as(ctx: Context, argv: Argv) -> Reply:
+    """What the script answers."""
+    script = argv[3:]
+    if script[0].upper() not in SCRIPTS:
+        raise CommandError("RAFT.AS runs only EVAL, EVALSHA, FCALL and their _RO forms")
+    ctx.caller = _Caller(_read(argv[1]), argv[2])
+    try:
+        return lookup(script).function(ctx, script)
+    finally:
+        ctx.caller = None

@@ -1,0 +1,66 @@
+"""``raftkv audit``: the audit trails of all members, as one."""
+
+from __future__ import annotations
+
+import json
+import sys
+from typing import Annotated, Any, Final
+
+import typer
+
+from raftkv.cli.connection import Connection, as_fields
+from raftkv.cli.options import Host, Password, Port, User
+from raftkv.config_values import join_address, split_address
+from raftkv.errors import RaftKVError
+
+TIMEOUT_S: Final = 15.0
+_COLUMNS: Final = {
+    "CHANGES": ("time", "node", "user", "client", "outcome", "command"),
+    "REFUSALS": ("time", "node", "user", "client", "reason", "object", "context", "count"),
+}
+
+
+def audit(
+    refusals: Annotated[bool, typer.Option("--refusals", help="Who was refused, in place of the changes.")] = False,
+    count: Annotated[int, typer.Option("--count", "-n", min=1, help="So many of the newest records.")] = 100,
+    port: Port = 7379,
+    host: Host = "127.0.0.1",
+    password: Password = "",
+    user: User = "",
+    as_json: Annotated[bool, typer.Option("--json", help="One line of JSON for each record.")] = False,
+) -> None:
+    """Show who changed users, members and settings, at any member. Exit code 1 when one could not be asked."""
+    from raftkv.cli.tables import table
+
+    book, missing = "REFUSALS" if refusals else "CHANGES", []
+
+    def ask(name: str, address: str, *words: str | int) -> Any:
+        try:
+            with Connection(*split_address(address), timeout_s=TIMEOUT_S) as connection:
+                connection.greet(user=user, password=password)
+                return connection.ask(*words)
+        except (RaftKVError, OSError, ValueError) as error:
+            missing.append(f"raftkv audit: {name} is missing: {error if address else 'its address is not known'}")
+            return []
+
+    first = join_address(host, port)
+    addresses = _members(ask(first, first, "RAFT.MEMBERS"))
+    found = [as_fields(one) for name, at in addresses.items() for one in ask(name, at, "RAFT.AUDIT", book, count)]
+    found = sorted(found, key=lambda one: one["time"])[-count:]
+    if found and as_json:
+        print("\n".join(map(json.dumps, found)))
+    elif found:
+        print(table(_COLUMNS[book], [[_harmless(one[name]) for name in _COLUMNS[book]] for one in found]))
+    if missing:
+        print("\n".join(missing), file=sys.stderr)
+        raise typer.Exit(1)
+
+
+def _members(reply: list[Any]) -> dict[str, str]:
+    members = dict(zip(reply[::2], reply[1::2], strict=True)).get(b"members", [])
+    return {one["node"]: one["client_address"] for one in map(as_fields, members)}
+
+
+def _harmless(text: str) -> str:
+    """Anybody may choose the name that fails to log in, and a terminal would obey what is in it."""
+    return text if text.isprintable() else ascii(text)

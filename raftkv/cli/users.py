@@ -1,0 +1,155 @@
+"""``raftkv user``: users with a role and a password. ACL SETUSER can do more."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated, Any
+
+import typer
+
+from raftkv.cli.connection import Connection
+from raftkv.cli.options import Host, Password, Port, User
+from raftkv.errors import RaftKVError
+
+app = typer.Typer(help="Add, remove and list the users of a cluster, and change their passwords.", no_args_is_help=True)
+
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Of the user.", show_default=False)]
+Generate = Annotated[bool, typer.Option("--generate", help="Make a password that cannot be guessed, and print it.")]
+
+
+# ------------------------------------------------------------------ what is done
+def add_user(connection: Connection, name: str | bytes, password: str | bytes, role: str | bytes) -> None:
+    """Raises RaftKVError, also when there is one of this name."""
+    if connection.ask("ACL", "GETUSER", os.fsencode(name)) is not None:
+        raise RaftKVError(f"there is a user {os.fsdecode(name)} already: change the password, or remove the user first")
+    connection.ask("ACL", "SETUSER", os.fsencode(name), "reset", "on", _rule(password), b"role:" + os.fsencode(role))
+
+
+def delete_user(connection: Connection, name: str | bytes) -> None:
+    """Raises RaftKVError, also when there is none of this name."""
+    if not connection.ask("ACL", "DELUSER", os.fsencode(name)):
+        raise _nobody(name)
+
+
+def set_password(connection: Connection, name: str | bytes, password: str | bytes) -> None:
+    """In the place of all that the user has. Raises RaftKVError."""
+    if connection.ask("ACL", "GETUSER", os.fsencode(name)) is None:
+        raise _nobody(name)
+    connection.ask("ACL", "SETUSER", os.fsencode(name), "resetpass", _rule(password))
+
+
+def list_users(connection: Connection) -> list[dict[str, str]]:
+    """Of each: ``name``, ``state`` (on, off), ``passwords`` (how many, or "any") and ``role`` (or the rules)."""
+    from raftkv.access.roles import ROLES
+    from raftkv.access.rules import text_of
+
+    roles = {text_of(selector): name for name, selector in ROLES.items()}
+    lines: Any = connection.ask("ACL", "LIST")
+    found = []
+    for line in lines:
+        _, name, state, *words = line.split(b" ")
+        rules = b" ".join(word for word in words if word != b"nopass" and not word.startswith(b"#"))
+        passwords = "any" if b"nopass" in words else str(sum(word.startswith(b"#") for word in words))
+        role = roles.get(rules) or rules.decode(errors="backslashreplace")
+        found.append({"name": name.decode(), "state": state.decode(), "passwords": passwords, "role": role})
+    return found
+
+
+def _rule(password: str | bytes) -> bytes:
+    if not password:
+        raise RaftKVError("the password is empty: type one, give it on standard input, or use --generate")
+    return b">" + os.fsencode(password)
+
+
+def _nobody(name: str | bytes) -> RaftKVError:
+    return RaftKVError(f"there is no user {os.fsdecode(name)}; raftkv user ls shows who there is")
+
+
+# ------------------------------------------------------------------ the command line
+@contextmanager
+def _asking(host: str, port: int, user: str, password: str) -> Iterator[Connection]:
+    try:
+        with Connection(host, port) as connection:
+            connection.greet(user=user, password=password)
+            yield connection
+    except RaftKVError as error:
+        print(f"raftkv user: {error.message}", file=sys.stderr)
+        raise typer.Exit(1) from None
+    except OSError as error:
+        print(f"raftkv user: {host}:{port}: {error.strerror or error}", file=sys.stderr)
+        raise typer.Exit(1) from None
+
+
+def _new_password(connection: Connection, *, generate: bool) -> bytes:
+    """Never from the command line, which others on the machine can read."""
+    from raftkv.saved_text import Utf8Stream
+
+    if generate:
+        made: Any = connection.ask("ACL", "GENPASS")
+        print(made.decode())  # first: a change that fails with PARTIAL is made all the same
+        return bytes(made)
+    if sys.stdin.isatty():
+        return os.fsencode(typer.prompt("New password", hide_input=True, confirmation_prompt=True, err=True))
+    stream = Utf8Stream()
+    return (stream.feed(sys.stdin.buffer.read()) + stream.feed(b"")).removesuffix(b"\n").removesuffix(b"\r")
+
+
+@app.command("add")
+def _add(
+    name: Name,
+    role: Annotated[str, typer.Option("--role", help="admin, readwrite or readonly.")] = "readwrite",
+    generate: Generate = False,
+    port: Port = 7379,
+    host: Host = "127.0.0.1",
+    password: Password = "",
+    user: User = "",
+) -> None:
+    """Add a user. The new password is asked for, or read from standard input."""
+    with _asking(host, port, user, password) as connection:
+        add_user(connection, name, _new_password(connection, generate=generate), role)
+        print(f"{name} is added, as {role}", file=sys.stderr)
+        if not password and connection.call("ACL", "WHOAMI") == b"default":
+            print("whoever gives no password is still let in; to end that: ACL SETUSER default off", file=sys.stderr)
+
+
+@app.command("del")
+def _del(name: Name, port: Port = 7379, host: Host = "127.0.0.1", password: Password = "", user: User = "") -> None:
+    """Remove a user. The user's connections end, at all nodes."""
+    with _asking(host, port, user, password) as connection:
+        delete_user(connection, name)
+    print(f"{name} is removed", file=sys.stderr)
+
+
+@app.command("passwd")
+def _passwd(
+    name: Name,
+    generate: Generate = False,
+    port: Port = 7379,
+    host: Host = "127.0.0.1",
+    password: Password = "",
+    user: User = "",
+) -> None:
+    """Replace a user's passwords by one that is asked for, or read from standard input. Open connections stay."""
+    with _asking(host, port, user, password) as connection:
+        set_password(connection, name, _new_password(connection, generate=generate))
+    print(f"{name} has a new password", file=sys.stderr)
+
+
+@app.command("ls")
+def _ls(
+    port: Port = 7379,
+    host: Host = "127.0.0.1",
+    password: Password = "",
+    user: User = "",
+    as_json: Annotated[bool, typer.Option("--json", help="Answer with JSON.")] = False,
+) -> None:
+    """List the users, with their roles or rules."""
+    from raftkv.cli.tables import table
+
+    with _asking(host, port, user, password) as connection:
+        found = list_users(connection)
+    print(json.dumps(found) if as_json else table(list(found[0]), [list(one.values()) for one in found]))

@@ -1,0 +1,225 @@
+"""Keeps the guard's users in step with the cluster's, and changes those.
+
+A node that has just started, or has lost its leader, may have missed a change. Until it has passed a read barrier it is not
+*sure*: it judges by what it knows whatever it can do alone, and whatever needs the cluster waits, to be judged afterwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, TypeAlias, TypeVar
+
+from raftkv.access.users import User
+from raftkv.consensus.node import RaftNode
+from raftkv.errors import AuthError, CommandError, PartialError, RaftKVError
+from raftkv.machine.users import Roster, Users, change_group
+from raftkv.server.access.beginning import ADMIN, Beginning
+from raftkv.server.access.files import COPY, write_copy
+from raftkv.server.access.guard import Guard
+from raftkv.server.clients import Client, GroupTicket, Ticket, completed
+from raftkv.server.telemetry import Logger
+from raftkv.server.writes import PeerCalls
+
+KNOWS_USERS: Final = "users"
+"""What a member says of itself that can apply a change of users."""
+AGAIN_S: Final = 1.0
+"""Between two attempts at what has to succeed in the end."""
+
+T = TypeVar("T")
+Edit: TypeAlias = Callable[[Mapping[str, User]], Mapping[str, User]]
+"""From the users as they are to what they shall be. It runs on a thread, and again if another change comes first."""
+Done: TypeAlias = Callable[[RaftKVError | None], None]
+
+
+class Registrar:
+    """Of one node."""
+
+    def __init__(
+        self, guard: Guard, beginning: Beginning, part: Users, raft: RaftNode, calls: PeerCalls,
+        submit: Callable[[Ticket], None], log: Logger,
+    ) -> None:  # fmt: skip
+        self._guard = guard
+        self._part = part
+        self._raft = raft
+        self._calls = calls
+        self._submit = submit
+        self._log = log
+        self._known = self._saved = beginning.known
+        self._founders = beginning.founders
+        self._one_change = asyncio.Lock()
+        self._thread = ThreadPoolExecutor(1, "users")
+        self._chores: asyncio.Task[None] | None = None
+        self._asking = False
+        self._complaint = ""
+        part.on_change = self._on_change
+        guard.catch_up = self._try_to_catch_up
+        calls.enforce = self._enforce
+        self._on_change()
+
+    def stop(self) -> None:
+        """The node ends."""
+        if self._chores is not None:
+            self._chores.cancel()
+
+    # ------------------------------------------------------------ in step
+    def step(self) -> None:
+        """Now and then."""
+        if not (self._guard.sure or self._asking):
+            self._asking = True
+            self.catch_up(self._asked)
+        due = self._saved is not self._known or (self._founders and self._guard.sure)
+        if due and (self._chores is None or self._chores.done()):
+            self._chores = asyncio.ensure_future(self._do_chores())
+
+    def _asked(self, _error: RaftKVError | None) -> None:
+        self._asking = False
+
+    def on_leader_change(self, _leader: str) -> None:
+        """A cluster that never had users does not pay for them at each election."""
+        if self._known.revision:
+            self._guard.set_sure(False)
+
+    def catch_up(self, done: Done) -> None:
+        """Become sure; ``done`` is called from the event loop, with why not."""
+        loop = asyncio.get_running_loop()
+
+        def passed(error: RaftKVError | None) -> None:
+            if error is None:
+                self._adopt(self._part.roster)  # also an older one: after a recovery, history is another
+                self._guard.set_sure(True)
+            done(error)
+
+        def answered(_now_ms: int, error: RaftKVError | None) -> None:
+            loop.call_soon(passed, error)
+
+        self._raft.read_barrier(answered)
+
+    async def _try_to_catch_up(self) -> None:
+        with suppress(RaftKVError):
+            await _ended(self.catch_up)
+
+    def _on_change(self) -> None:
+        if self._part.roster.revision > self._known.revision:  # else the log is replayed
+            self._adopt(self._part.roster)
+
+    def _adopt(self, roster: Roster) -> None:
+        if roster == self._known:
+            return
+        self._known, founders = roster, self._founders
+        # Each node has hashed the first users' passwords with salt of its own; the first to order them wins.
+        same = [name for name in founders if roster.revision == 1 and _alike(founders[name], roster.users.get(name))]
+        admin = founders.get(ADMIN) if self._guard.settings.reset_admin else None
+        self._founders = {} if admin is None or admin == roster.users.get(ADMIN) else {ADMIN: admin}
+        self._guard.adopt(roster.users | self._founders, same=same)
+
+    async def _do_chores(self) -> None:
+        try:
+            if self._founders and self._guard.sure and await self._order("(settings)", None):
+                self._guard.trail.changed("(settings)", "", "users of admin_password and aclfile", "OK")
+            await self._save()
+        except RaftKVError as error:
+            if error.message != self._complaint:
+                self._complaint = error.message
+                self._log.warning("users are not stored yet", reason=error.message)
+            await asyncio.sleep(AGAIN_S)
+
+    async def writing(self, write: Callable[[Path, T], None], file: Path, content: T) -> None:
+        """On a thread, one file after the other."""
+        await asyncio.get_running_loop().run_in_executor(self._thread, write, file, content)
+
+    async def _save(self) -> None:
+        known, file = self._known, self._guard.settings.data_dir / COPY
+        if known is not self._saved:
+            try:
+                await self.writing(write_copy, file, known)
+            except OSError as error:
+                raise RaftKVError(f"{file} cannot be written: {error.strerror}") from None
+            self._saved = known
+
+    # ------------------------------------------------------------ changes
+    async def change(self, client: Client, edit: Edit) -> None:
+        """Until every member holds its clients to the change. Raises PartialError when some have not said so."""
+        rights = client.account.selectors
+
+        def if_still_allowed(users: Mapping[str, User]) -> Mapping[str, User]:
+            # Else an admin who is being removed could come back by a change that has waited for its turn.
+            if client.closing or client.account.selectors != rights:
+                raise AuthError("this user was changed while the command waited; nothing was done", code="NOPERM")
+            return edit(users)
+
+        index = await self._order(f"{client.user}@{client.address}", if_still_allowed)
+        status = self._raft.status()
+        works = {status.node_id: self._enforced(index)} | {peer: self._confirmed(peer, index) for peer in status.peers}
+        answers = await asyncio.gather(*works.values(), return_exceptions=True)
+        missing = sorted(name for name, answer in zip(works, answers, strict=True) if answer is not None)
+        if missing:
+            raise PartialError(
+                f"the change is committed, but not confirmed by {', '.join(missing)}; it counts there once they have "
+                "caught up with the leader"
+            )
+
+    async def _order(self, actor: str, edit: Edit | None) -> int:
+        """The index of the entry. Without ``edit`` only the founders are brought in: 0 if another node has done that."""
+        async with self._one_change:
+            while True:
+                await _ended(self.catch_up)
+                if edit is None and not self._founders:
+                    return 0
+                self._check_versions()
+                seen = self._known
+                users = await asyncio.to_thread(edit or dict, seen.users | self._founders)
+                if not (users or seen.revision):  # no reason to leave the formats of older versions
+                    return 0
+                index = await self._ordered(seen, actor, users)
+                if index:
+                    return index
+
+    async def _ordered(self, seen: Roster, actor: str, users: Mapping[str, User]) -> int:
+        group = change_group(seen, actor, users)
+        result: Any = await completed(lambda done: self._submit(GroupTicket(group, [], 2, done)))
+        if isinstance(result, RaftKVError):
+            raise result
+        return int(result)
+
+    def _check_versions(self) -> None:
+        known = self._raft.links.info
+        old = [peer for peer in self._raft.status().peers if peer in known and KNOWS_USERS not in known[peer].speaks]
+        if old:
+            raise CommandError(f"{', '.join(old)} would stop at a change of users: upgrade all members first")
+
+    async def _confirmed(self, peer: str, index: int) -> None:
+        if not self._raft.speaks(peer, KNOWS_USERS):
+            raise RaftKVError(f"{peer} cannot be reached")
+        await _ended(lambda done: self._calls.ask(peer, "users", index, lambda _, error: done(error)))
+
+    async def _enforced(self, index: int) -> None:
+        """Until the entry counts here, also after a crash."""
+        await _ended(lambda done: self._raft.await_applied(index, done))
+        await self._save()
+
+    def _enforce(self, index: int, done: Done) -> None:
+        def ended(task: asyncio.Future[None]) -> None:
+            error = RaftKVError("this node ends") if task.cancelled() else task.exception()
+            done(None if error is None else RaftKVError(str(error)))
+
+        asyncio.ensure_future(self._enforced(index)).add_done_callback(ended)
+
+
+async def _ended(start: Callable[[Done], None]) -> None:
+    def begin(done: Callable[[None, RaftKVError | None], None]) -> None:
+        start(lambda error: done(None, error))
+
+    await completed(begin)
+
+
+def _alike(one: User, other: User | None) -> bool:
+    """But for their passwords."""
+    return other is not None and (one.enabled, one.nopass, one.selectors) == (
+        other.enabled,
+        other.nopass,
+        other.selectors,
+    )

@@ -1,0 +1,155 @@
+"""The audit trail of one node: who changed users, members and settings here, and who was refused.
+
+Changes and refusals have a file each, of JSON lines, so that no flood of refusals pushes a change out. A thread writes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, Literal, TypeAlias
+
+from raftkv.clock import Clock
+from raftkv.commands.registry import Argv, Command
+from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.offline.entries import quoted, time_text, word_text
+from raftkv.server.clients import Client
+from raftkv.server.telemetry import logs, redacted
+
+Book: TypeAlias = Literal["changes", "refusals"]
+
+AUDITED: Final = frozenset({
+    "ACL SETUSER", "ACL DELUSER", "ACL LOAD", "ACL SAVE", "CONFIG SET", "RAFT.ADD", "RAFT.REMOVE", "RAFT.PROMOTE",
+    "RAFT.TRANSFER", "RAFT.ALARM CLEAR", "RAFT.BACKUP BEGIN", "FAULT CUT", "FAULT HEAL", "CLIENT KILL", "CLIENT PAUSE",
+})  # fmt: skip
+FILE_BYTES: Final = 4 * 1024 * 1024
+"""A file of this size takes the place of the one before it."""
+WORD_BYTES: Final = 256
+REFUSALS_A_SECOND: Final = 100
+"""More are counted, and not written."""
+ALIKE_S: Final = 60.0
+"""A refusal within this time of one like it is counted with that one."""
+
+
+@dataclass(slots=True)
+class Refusals:
+    """Of one kind: an entry of ACL LOG."""
+
+    reason: str
+    context: str
+    what: bytes
+    user: str
+    count: int = 0
+    last: float = 0.0
+    client: str = ""
+    """The last one, as CLIENT INFO shows it."""
+
+
+class Trail:
+    """Files are made when there is something to write."""
+
+    def __init__(self, node_id: str, directory: Path, clock: Clock) -> None:
+        self._node_id = node_id
+        self._directory = directory
+        self._clock = clock
+        self._log = logs.get_logger("raftkv.audit")
+        self._thread = ThreadPoolExecutor(1, "audit")
+        self.recent: dict[tuple[str, str, bytes, str], Refusals] = {}
+        """The newest last."""
+        self._second = self._written = self._left_out = 0
+
+    # ------------------------------------------------------------ changes
+    def run(self, client: Client, command: Command, argv: Argv, work: Callable[[], Any]) -> Any:
+        """What ``work`` answers, at once or later. How a command ends is noted, also if its client is gone by then."""
+        if command.full_name not in AUDITED:
+            return work()
+        user, words = client.user, " ".join(quoted(word_text(word, WORD_BYTES)) for word in redacted(argv))
+
+        def ended(error: BaseException | None) -> None:
+            # The code only: the text may quote a password that was put into the wrong place.
+            self.changed(user, client.address, words, "OK" if error is None else getattr(error, "code", "ERR"))
+
+        try:
+            result = work()
+        except RaftKVError as error:
+            ended(error)
+            raise
+        if not isinstance(result, Awaitable):
+            ended(None)
+            return result
+        task = asyncio.ensure_future(result)
+        task.add_done_callback(lambda _: ended(UnknownOutcomeError("") if task.cancelled() else task.exception()))
+        return task
+
+    def changed(self, user: str, address: str, command: str, outcome: str) -> None:
+        """Note a change, or the attempt at one."""
+        fields = {"user": user, "client": address, "command": command, "outcome": outcome}
+        self._log.info("audit", **fields)
+        self._add("changes", fields)
+
+    # ------------------------------------------------------------ refusals
+    def refused(self, new: Refusals, address: str, kept_max: int) -> None:
+        """Of refusals that are alike the first is written, the tenth, the hundredth and so on."""
+        now, new.what = self._clock.monotonic(), new.what[:WORD_BYTES]
+        kind = (new.reason, new.context, new.what, new.user)
+        before = self.recent.pop(kind, None)
+        new.count = 1 if before is None or now - before.last > ALIKE_S else before.count + 1
+        new.last = now
+        self.recent[kind] = new
+        while len(self.recent) > kept_max:
+            del self.recent[next(iter(self.recent))]
+        if str(new.count).rstrip("0") != "1":
+            return
+        if int(now) != self._second:
+            self._second, self._written = int(now), 0
+        self._written += 1
+        if self._written > REFUSALS_A_SECOND:
+            self._left_out += 1
+            return
+        fields = {
+            "user": new.user, "client": address, "reason": new.reason, "object": word_text(new.what, None),
+            "context": new.context, "count": new.count,
+        }  # fmt: skip
+        self._add("refusals", fields | ({"left_out": self._left_out} if self._left_out else {}))
+        self._left_out = 0
+
+    # ------------------------------------------------------------ files
+    async def read(self, book: Book, count: int) -> list[dict[str, Any]]:
+        """The last ``count`` records, oldest first. Raises OSError."""
+        return await asyncio.get_running_loop().run_in_executor(self._thread, self._read, book, count)
+
+    def _files(self, book: Book) -> tuple[Path, Path]:
+        return self._directory / f"audit-{book}.1.jsonl", self._directory / f"audit-{book}.jsonl"
+
+    def _add(self, book: Book, fields: dict[str, Any]) -> None:
+        line = json.dumps({"time": time_text(self._clock.wall_ms()), "node": self._node_id} | fields)
+        self._thread.submit(self._write, book, line.encode() + b"\n")
+
+    def _write(self, book: Book, line: bytes) -> None:
+        older, newer = self._files(book)
+        try:
+            with os.fdopen(os.open(newer, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600), "ab") as file:
+                size = file.tell()
+                torn = size > 0 and os.pread(file.fileno(), 1, size - 1) != b"\n"
+                file.write(b"\n" * torn + line)
+                if book == "changes":
+                    file.flush()
+                    os.fdatasync(file.fileno())
+            if size >= FILE_BYTES:
+                newer.replace(older)
+        except OSError as error:
+            self._log.warning("the audit trail cannot be written", file=str(newer), error=error.strerror)
+
+    def _read(self, book: Book, count: int) -> list[dict[str, Any]]:
+        lines = [line for file in self._files(book) if file.exists() for line in file.read_bytes().splitlines()]
+        found = []
+        for line in lines[-count:]:
+            with suppress(ValueError, TypeError):  # cut off by a crash or a full disk
+                found.append(dict(json.loads(line)))
+        return found

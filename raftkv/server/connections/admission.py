@@ -1,0 +1,74 @@
+"""The one gate: whether a client may run a command now, and whether this node can tell."""
+
+from __future__ import annotations
+
+import hmac
+from typing import Final
+
+from raftkv.access.rights import Rights
+from raftkv.access.scripts import SCRIPTS
+from raftkv.commands.registry import Argv, Command, lookup
+from raftkv.errors import AuthError, CommandError
+from raftkv.machine.batch import SESSION_ID_BYTES
+from raftkv.machine.sessions import SessionError
+from raftkv.server.access import signature
+from raftkv.server.clients import LINEARIZABLE, Client
+from raftkv.server.connections.host import Host
+from raftkv.server.connections.sessions import RUN
+
+_WHILE_LISTENING: Final = frozenset(
+    f"{kind}{verb}SUBSCRIBE" for kind in ("", "P", "S") for verb in ("", "UN")
+) | {"PING", "QUIT", "RESET"}  # fmt: skip
+_ABOUT_THE_CLUSTER: Final = frozenset({
+    "ACL SETUSER", "ACL DELUSER", "ACL LOAD", "RAFT.ADD", "RAFT.REMOVE", "RAFT.PROMOTE", "RAFT.TRANSFER", "RAFT.ALARM CLEAR",
+})  # fmt: skip
+
+
+def admit(node: Host, client: Client, command: Command, argv: Argv) -> None:
+    """Raise the RaftKVError that says why not."""
+    node.guard.check(client, command, argv)
+    if client.rights is not None and command.full_name == RUN:
+        node.guard.check(client, lookup(argv[5:]), argv[5:])
+        identity, signed = argv[2][: 2 * SESSION_ID_BYTES], argv[2][2 * SESSION_ID_BYTES :]
+        if not hmac.compare_digest(signed, signature(client, identity)):
+            raise AuthError("the session is not one of this user: open a new one", code=SessionError.code)
+    if client.only_listens and command.full_name not in _WHILE_LISTENING:
+        raise CommandError(
+            f"Can't execute '{command.full_name.lower()}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are "
+            "allowed in this context"
+        )
+    if client.transaction is not None and "no_multi" in command.flags:
+        raise CommandError("Command not allowed inside a transaction")
+    if command.group == "cluster" and not node.settings.cluster_enabled:
+        raise CommandError("This instance has cluster support disabled")
+    refusal = node.routing.refusal(command)
+    if refusal is not None:
+        raise refusal
+
+
+def passes(rights: Rights, argv: Argv) -> bool:
+    """Whether a data command may go on as it is, among others."""
+    try:
+        return argv[0].upper() not in SCRIPTS and rights.refusal(lookup(argv), argv) is None
+    except CommandError:
+        return False
+
+
+def ends_transaction(command: Command, argv: Argv) -> bool:
+    """EXEC, by itself or in a session."""
+    return command.name == "EXEC" or (command.full_name == RUN and argv[5].upper() == b"EXEC")
+
+
+def needs_cluster(client: Client, command: Command, argv: Argv) -> bool:
+    """Whether it cannot be done without a leader anyway: then it may as well be judged by the newest users."""
+    if not client.authenticated:
+        return False
+    if client.transaction is None:
+        return command.full_name in _ABOUT_THE_CLUSTER or _is_ordered(client, command)
+    queued = map(lookup, client.transaction)
+    return ends_transaction(command, argv) and any(_is_ordered(client, one) for one in (command, *queued))
+
+
+def _is_ordered(client: Client, command: Command) -> bool:
+    fresh = client.consistency is LINEARIZABLE or bool(client.watches)
+    return not client.eventual and (command.write or (command.scope == "data" and fresh))

@@ -1,0 +1,169 @@
+"""Rules and their judgement, beside Redis'; and that a command touches no key but those by which it is judged."""
+
+from __future__ import annotations
+
+import secrets
+from contextlib import closing, suppress
+from random import Random
+
+import pytest
+
+import raftkv.server.commands  # noqa: F401 -- fills the table
+from raftkv import fast
+from raftkv.access.rights import rights_of
+from raftkv.access.rules import changed, flags_of, line_of, parts_of, users_in
+from raftkv.access.users import User
+from raftkv.commands.key_uses import uses_in
+from raftkv.commands.registry import Context, all_commands, lookup
+from raftkv.commands.sorting import looks_at_other_keys
+from raftkv.errors import CommandError
+from raftkv.protocol.encoder import encode_command
+from raftkv.server.commands.introspection import is_container, with_subcommands
+from raftkv.store.keyspace import Database, Keyspace
+from tests.differential.groups import GROUPS
+from tests.differential.harness import redis_server
+from tests.differential.resp import Connection
+
+WORDS = b"""
+    on off nopass resetpass reset allkeys resetkeys allchannels resetchannels allcommands nocommands clearselectors
+    +@all +@all +@all +@all -@all +@read +@write -@write -@dangerous +@string -@slow -@FAST +@pubsub +@keyspace -@list +get -get
+    -SET +mget +config|get -config +config -config|set +select|0 -select +xgroup -xgroup|create ~a* ~? ~[a-m]* %R~* %W~* %W~x*
+    %rw~s* ~k* %R~l* %W~l* ~z* ~h* &news* &n?ws
+""".split()
+RULES = [*WORDS, b"(+@read ~*)", b"(+@write %W~? &news)", b"(+@all ~x ~a ~b)", b"#" + b"a" * 64]
+WRONG = b"foo +nope +@nope #12 (+get (on) +config|get|x -select|0 +config|zz %X~a +select| !12".split()
+ABOUT_SERVERS = [
+    line.encode().split()
+    for line in [
+        "CONFIG GET a",
+        "config set a b",
+        "SELECT 0",
+        "SELECT 1",
+        "PUBLISH news m",
+        "PUBLISH nows m",
+        "SUBSCRIBE news other",
+        "PSUBSCRIBE news*",
+        "PSUBSCRIBE news",
+        "SPUBLISH news m",
+        "SSUBSCRIBE a",
+        "UNSUBSCRIBE a",
+        "SUNSUBSCRIBE a",
+        "WATCH a zz",
+        "PING",
+        "AUTH a",
+        "INFO",
+        "SWAPDB 0 1",
+    ]
+]
+
+
+@pytest.fixture(scope="module")
+def redis(tmp_path_factory):
+    with redis_server(tmp_path_factory.mktemp("redis")) as port, closing(Connection(port)) as connection:
+        yield connection
+
+
+def commands(rng, count):
+    found = []
+    for argv in (argv for group in GROUPS for argv in group.generate(rng, count)):
+        with suppress(CommandError):
+            found.append((lookup(argv), argv))
+    return found
+
+
+def test_every_command_has_the_categories_that_it_has_in_redis(redis):
+    ours = [one for one in with_subcommands(all_commands()) if not is_container(one) and one.group != "raft"]
+    infos = redis.ask([[b"COMMAND", b"INFO", *(one.wire_name.encode() for one in ours)]])[0][1]
+    both = [(one, info[1]) for one, info in zip(ours, infos, strict=True) if info[0] == "array"]
+    assert len(both) > 300
+    for one, info in both:
+        assert one.categories() == sorted(name[1:] for _, name in info[6][1]), one.full_name
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_users_may_what_they_may_in_redis(redis, seed):
+    rng, user, name, verdicts = Random(seed), User(), b"u%d" % seed, []
+    for _ in range(80):
+        rules = rng.sample(RULES, rng.randint(1, 4)) + rng.sample(WRONG, rng.random() < 0.2)
+        (theirs,) = redis.ask([[b"ACL", b"SETUSER", name, *rules]])
+        try:
+            user, ours = changed(user, rules, secrets.token_bytes), ("simple", "OK")
+        except CommandError as error:
+            ours = ("error", str(error))
+        assert ours == theirs, rules
+        if ours[0] == "error":
+            continue
+        line = line_of("u", user)
+        assert users_in(line, "file", {"u": user}, secrets.token_bytes) == {"u": user}
+        shown = redis.ask([[b"ACL", b"GETUSER", name]])[0][1]
+        assert [flag for _, flag in shown[1][1] if b"payload" not in flag] == flags_of(user)
+        assert shown[9][1] == parts_of(user.selectors[0])[b"channels"]
+        asked = [*(argv for one, argv in commands(rng, 4) if not differs(one, argv)), *ABOUT_SERVERS]
+        rights = rights_of(user.selectors)
+        for argv, seen in zip(asked, redis.ask([[b"ACL", b"DRYRUN", name, *argv] for argv in asked]), strict=True):
+            refusal = rights and rights.refusal(lookup(argv), argv)
+            verdicts.append(refusal.reason if refusal else "OK")
+            if seen[0] != "error":
+                assert verdicts[-1] == (seen[1] if seen[0] == "simple" else seen[1].split()[-1].decode()), (line, argv)
+            if refusal:
+                assert fast.scan(encode_command(argv), 1 << 20, rights.permit) is None, (line, argv)
+    assert all(verdicts.count(one) > 20 for one in ("OK", "command", "key", "channel"))
+
+
+def differs(command, argv):
+    """Where we judge otherwise on purpose."""
+    keys = command.keys_of(argv)
+    return (
+        command.name == "XREADGROUP"  # it changes its stream
+        or (command.name.startswith("SORT") and looks_at_other_keys(argv))  # Redis refuses that only when it runs
+        or (command.name == "PFMERGE" and len(keys) == 1)  # Redis 7.0 overlooks this key
+        or b"" in keys  # its %R~* leaves out the empty key
+        or command.name in {"XREAD", "BITFIELD"}  # wrong words, which the command refuses, are read otherwise
+        or (command.key_finder is not None and len(keys) <= command.name.endswith("STORE"))  # the same
+    )
+
+
+class Noting(Database):
+    """Knows which keys were looked at."""
+
+    def __init__(self, keyspace):
+        super().__init__(keyspace)
+        self.looked, self.written = set(), set()
+
+    def get(self, key):
+        self.looked.add(key)
+        return super().get(key)
+
+    def set(self, key, value):
+        self.written.add(key)
+        return super().set(key, value)
+
+    def delete(self, key):
+        self.written.add(key)
+        return super().delete(key)
+
+
+MISLEADING = [
+    "RPUSH mine 1 2", "SORT mine STORE limit STORE secret", "SORT mine STORE get STORE secret", "SORT mine STORE store ALPHA",
+    "GEOADD place 1 1 a", "GEORADIUS place 1 1 1 km STORE store ASC", "GEORADIUSBYMEMBER place a 1 km STOREDIST storedist DESC",
+    "XGROUP CREATE stream streams 0 MKSTREAM", "XREADGROUP GROUP streams streams STREAMS stream >",
+]  # fmt: skip
+
+
+def test_commands_touch_only_the_keys_that_they_are_judged_by():
+    keyspace = Keyspace()
+    database = keyspace.databases[0] = Noting(keyspace)
+    misleading = [(lookup(argv), argv) for argv in (line.encode().split() for line in MISLEADING)]
+    for index, (command, argv) in enumerate(misleading + commands(Random(1), 400)):
+        if command.scope != "data" or not (command.keys[0] or command.key_finder) or command.group == "scripting":
+            continue
+        database.looked.clear()
+        database.written.clear()
+        keys = command.keys_of(argv)
+        try:
+            command.function(Context(keyspace, 0, index), argv)
+        except CommandError:
+            continue
+        uses = zip(keys, uses_in(command, argv, len(keys)), strict=True)
+        assert database.written <= {key for key, use in uses if use[0] != "RO"}, argv
+        assert database.looked <= set(keys) or (command.name.startswith("SORT") and looks_at_other_keys(argv)), argv

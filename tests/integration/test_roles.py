@@ -1,0 +1,225 @@
+"""Every command, by every role, on every way into a cluster.
+
+The table is written out, and not derived from the declarations: a new command fails here until somebody has decided who may
+run it.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+import raftkv.server.commands  # noqa: F401 -- fills the table
+from chaos.cluster import Cluster
+from raftkv.cli.connection import Connection
+from raftkv.cli.resp import ErrorText, encode
+from raftkv.commands.registry import TABLE, all_commands
+from raftkv.commands.script_runs import STAND_INS
+from raftkv.server.commands.introspection import is_container, with_subcommands
+from tests.differential.groups import GROUPS
+from tests.integration.conftest import end
+from tests.ports import free_layout
+
+LEAST_ROLE = {
+    "nobody": """
+        auth hello quit reset
+    """,
+    "readonly": """
+        acl|cat acl|genpass acl|help acl|whoami asking bitcount bitfield_ro bitpos cget client|caching client|getname
+        client|getredir client|help client|id client|info client|no-touch client|reply client|setinfo client|setname
+        client|tracking client|trackinginfo cluster|countkeysinslot cluster|getkeysinslot cluster|help cluster|info
+        cluster|keyslot cluster|links cluster|myid cluster|nodes cluster|shards cluster|slots command command|count
+        command|docs command|getkeys command|getkeysandflags command|help command|info command|list config|help
+        crdt.conflicts crdt.info crdt.status crdt.token crdt.wait dbsize discard dump echo evalsha_ro eval_ro exec
+        exists expiretime fcall_ro function|dump function|help function|kill function|list function|stats geodist
+        geohash geopos georadiusbymember_ro georadius_ro geosearch get getbit getrange hexists hget hgetall hkeys hlen
+        hmget hrandfield hscan hstrlen hvals info keys latency|help lcs lindex llen lolwut lpos lrange memory|doctor
+        memory|help memory|malloc-stats memory|purge memory|stats memory|usage mget module|help multi object|encoding
+        object|freq object|help object|idletime object|refcount pexpiretime pfcount ping psubscribe pttl pubsub|channels
+        pubsub|help pubsub|numpat pubsub|numsub pubsub|shardchannels pubsub|shardnumsub punsubscribe raft.alarm|help
+        raft.alarm|list raft.backup|help raft.members raft.nodes raft.session|help raft.session|open raft.session|run
+        raft.status raft.token raft.unwatch raft.watch randomkey read readonly readwrite role scan scard script|debug
+        script|exists script|help script|kill sdiff select sentinel|ckquorum sentinel|get-master-addr-by-name
+        sentinel|help sentinel|master sentinel|masters sentinel|myid sentinel|replicas sentinel|sentinels
+        sentinel|slaves sinter sintercard sismember slowlog|help smembers smismember sort_ro srandmember sscan
+        ssubscribe strlen subscribe substr sunion sunsubscribe time touch ttl type unsubscribe unwatch wait waitaof
+        watch xgroup|help xinfo|consumers xinfo|groups xinfo|help xinfo|stream xlen xpending xrange xread xrevrange
+        zcard zcount zdiff zinter zintercard zlexcount zmscore zrandmember zrange zrangebylex zrangebyscore zrank
+        zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion
+    """,
+    "readwrite": """
+        append bitfield bitop blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin cdecr cincr cincrby copy
+        decr decrby del eval evalsha expire expireat fcall geoadd georadius georadiusbymember geosearchstore getdel
+        getex getset hdel hincrby hincrbyfloat hmset hset hsetnx incr incrby incrbyfloat linsert lmove lmpop lpop lpush
+        lpushx lrem lset ltrim mdel move mset msetnx persist pexpire pexpireat pfadd pfmerge psetex publish rename
+        renamenx rpop rpoplpush rpush rpushx sadd script|load sdiffstore set setbit setex setnx setrange sinterstore
+        smove sort spop spublish srem sunionstore unlink xack xadd xautoclaim xclaim xdel xgroup|create
+        xgroup|createconsumer xgroup|delconsumer xgroup|destroy xgroup|setid xreadgroup xsetid xtrim zadd zdiffstore
+        zincrby zinterstore zmpop zpopmax zpopmin zrangestore zrem zremrangebylex zremrangebyrank zremrangebyscore
+        zunionstore
+    """,
+    "admin": """
+        acl|deluser acl|dryrun acl|getuser acl|list acl|load acl|log acl|save acl|setuser acl|users bgrewriteaof bgsave
+        client|kill client|list client|no-evict client|pause client|unblock client|unpause cluster|replicas
+        cluster|slaves compact config|get config|resetstat config|rewrite config|set debug fault|cut fault|heal flushall
+        flushdb function|delete function|flush function|load function|restore lastsave latency|doctor latency|graph
+        latency|histogram latency|history latency|latest latency|reset migrate module|list monitor pfdebug pfselftest
+        psync raft.add raft.alarm|clear raft.as raft.audit raft.backup|begin raft.backup|end raft.backup|read
+        raft.promote raft.remove raft.snapshot raft.transfer replconf restore save script|flush slowlog|get slowlog|len
+        slowlog|reset swapdb sync
+    """,
+}
+"""Who may run a command, and so may all roles below it here."""
+ROLES = list(LEAST_ROLE)
+TOKEN = "7" * 64
+COMMANDS = [one for one in with_subcommands(all_commands()) if not is_container(one)]
+DATA = [one for one in COMMANDS if one.scope == "data"]
+DISTURBING = {
+    "raft.transfer",
+    "pfselftest",
+    "psync",
+    "save",
+    "bgsave",
+    "bgrewriteaof",
+    "compact",
+    "raft.snapshot",
+    "raft.backup|begin",
+}
+"""Sent only by those who may not run them, and into transactions that are discarded."""
+CALL = "return redis.call(unpack(ARGV))"
+
+
+def may(role, command):
+    return any(command.wire_name in LEAST_ROLE[one].split() for one in ROLES[: ROLES.index(role) + 1])
+
+
+def words_of(command):
+    """As few as it takes, and none a number: nothing waits, and nothing connects."""
+    name = command.full_name.split()
+    if command.name == "RUN":
+        return [*name, "x", "x", "x", "PING"]
+    return name + ["x"] * (abs(command.arity) - len(name))
+
+
+def is_refused(reply):
+    return isinstance(reply, ErrorText) and reply.startswith(
+        ("NOPERM", "NOAUTH Auth", "ERR The user executing the script")
+    )
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    made = Cluster(free_layout(3, tmp_path_factory.mktemp("roles")), requirepass="root", fsync="no", eventual=9)
+    try:
+        made.start_all()
+        made.wait_ready()
+        with made.connect(0) as root:
+            for role in ROLES[1:]:
+                root.ask("ACL", "SETUSER", role, "on", f">{TOKEN}", f"role:{role}")
+        yield made
+    finally:
+        end(made)
+
+
+def connect(cluster, place, role, database=0):
+    connection = Connection(*cluster.members[place].client, timeout_s=30)
+    if role != "nobody":
+        connection.greet(user=role, password=TOKEN, database=str(database))
+    return connection
+
+
+def together(connection, rows):
+    connection.send(b"".join(map(encode, rows)))
+    return [connection.read() for _ in rows]
+
+
+# ---------------------------------------------------------------- the ways: from commands to their replies
+def one_by_one(connection, rows):
+    return [connection.call(*words) for words in rows]
+
+
+def inline(connection, rows):
+    connection.send("".join(" ".join(words).title() + "\r\n" for words in rows).encode())
+    return [connection.read() for _ in rows]
+
+
+def behind_a_read(connection, rows):
+    return [together(connection, [["GET", "x"], words])[1] for words in rows]
+
+
+def in_transactions(connection, rows):
+    replies = together(connection, [one for words in rows for one in (["MULTI"], words, ["EXEC"])])
+    assert all(is_refused(last) or last.startswith("EXECABORT") for one, last in zip(replies[1::3], replies[2::3], strict=True) if is_refused(one))  # fmt: skip
+    return replies[1::3]
+
+
+def in_a_session(connection, rows):
+    session = connection.call("RAFT.SESSION", "OPEN")
+    return together(connection, [["RAFT.SESSION", "RUN", session, at + 1, at, *words] for at, words in enumerate(rows)])
+
+
+def test_the_table_has_every_command_once():
+    assert sorted(" ".join(LEAST_ROLE.values()).split()) == sorted(one.wire_name for one in COMMANDS)
+
+
+def check(role, commands, replies):
+    assert {one.wire_name: reply for one, reply in zip(commands, replies, strict=True) if is_refused(reply) == may(role, one)} == {}  # fmt: skip
+
+
+def harmless(role, commands):
+    return [one for one in commands if not (one.wire_name in DISTURBING and may(role, one))]
+
+
+def test_strangers_run_no_data_command(cluster):
+    with connect(cluster, cluster.follower(), "nobody") as connection:
+        for way in (one_by_one, together, inline, behind_a_read, in_transactions):
+            check("nobody", DATA, way(connection, list(map(words_of, DATA))))
+
+
+@pytest.mark.parametrize("role", ROLES[1:])
+@pytest.mark.parametrize("where", ["leader", "follower", "eventual"])
+def test_data_commands(cluster, role, where):
+    place = cluster.leader() if where == "leader" else cluster.follower()
+    with connect(cluster, place, role, 9 * (where == "eventual")) as connection:
+        commands = harmless(role, DATA)
+        for way in (one_by_one, together, inline, behind_a_read, in_transactions, in_a_session):
+            check(role, commands, way(connection, list(map(words_of, commands))))
+        called = [
+            one
+            for one in commands
+            if not ("noscript" in one.flags or one.parent == "CLUSTER" or one.name in {"BLMPOP", "BZMPOP"})
+        ]
+        called += [TABLE[name] for name in STAND_INS]
+        scripts = [["EVAL_RO" if role == "readonly" else "EVAL", CALL, 0, *words_of(one)] for one in called]
+        for way in (together, in_a_session):
+            check(role, called, way(connection, scripts))
+        check(role, called, together(connection, [["MULTI"], *scripts, ["EXEC"]])[-1])
+
+
+@pytest.mark.parametrize("role", ROLES)
+def test_server_commands(cluster, role):
+    place, commands = cluster.follower(), [one for one in COMMANDS if one.scope == "server"]
+
+    def alone(*rows):
+        with connect(cluster, place, role) as connection:
+            return together(connection, rows)[-1]
+
+    check(role, harmless(role, commands), [alone(words_of(one)) for one in harmless(role, commands)])
+    check(role, commands, [alone(["MULTI"], words_of(one)) for one in commands])
+
+
+def test_whatever_a_reader_sends_changes_nothing(cluster):
+    """Judged by the digest, which knows nothing of flags and categories."""
+    rows = [argv for group in GROUPS for argv in group.generate(Random(1), 60) if argv[0].upper() != b"SELECT"]
+    with cluster.connect(cluster.leader()) as root:
+        together(root, [["MULTI"], *[one for one in rows if not isinstance(root.call("ACL", "DRYRUN", "default", *one), ErrorText)], ["EXEC"]])  # fmt: skip
+        assert together(root, [["PERSIST", key] for key in root.ask("KEYS", "*")])
+        root.ask("SET", "last", "1")
+    before = cluster.wait_converged()
+    rows = [argv for argv in rows if b"BLOCK" not in map(bytes.upper, argv)]
+    with connect(cluster, cluster.follower(), "readonly") as reader:
+        for way in (one_by_one, together, in_transactions, in_a_session):
+            way(reader, rows)
+        in_a_session(reader, [["EVAL_RO", CALL, 0, *argv] for argv in rows])
+    assert cluster.wait_converged() == before

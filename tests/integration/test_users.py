@@ -1,0 +1,280 @@
+"""Users of real clusters: changes that count everywhere, restarts, partitions, the command line, the audit trail."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+
+import pytest
+import redis
+
+from chaos.cluster import Cluster, wait_until
+from raftkv.cli.connection import Connection, as_fields
+from raftkv.cli.resp import encode
+from raftkv.client import RaftKV
+from raftkv.errors import AuthError, PartialError
+from tests.forks import FORKS
+from tests.integration.conftest import end
+from tests.ports import free_layout
+
+TOKEN = "7" * 64
+
+
+@pytest.fixture(scope="module")
+def three(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("users")
+    (folder / "users.acl").write_text("user first on >chosen role:readonly\n")
+    made = Cluster(free_layout(3, folder), requirepass="root", aclfile=folder / "users.acl", faults="yes", eventual=1)
+    try:
+        made.start_all()
+        made.wait_ready()
+        yield made
+    finally:
+        end(made)
+
+
+@pytest.fixture
+def at():
+    """Connections that end with the test; each waits until its node listens."""
+    with ExitStack() as stack:
+
+        def connect(cluster, place, user="", password=TOKEN):
+            def listening():
+                with suppress(ConnectionRefusedError):
+                    return stack.enter_context(Connection(*cluster.members[place].client, timeout_s=30))
+
+            connection = wait_until(listening, "the node listens")
+            if user:
+                connection.greet(user=user, password=password)
+            return connection
+
+        yield connect
+
+
+@pytest.fixture
+def root(three, at):
+    return at(three, three.follower(), "default", "root")
+
+
+def add(root, name, rules):
+    root.ask("ACL", "SETUSER", name, "reset", "on", f">{TOKEN}", *rules.split())
+
+
+def has_ended(connection):
+    with pytest.raises(ConnectionError):
+        connection.read()
+    return True
+
+
+def test_a_change_counts_at_every_node_when_it_is_answered(three, root, at):
+    add(root, "ada", "+@all ~*")
+    hers = [at(three, place, "ada") for place in range(3)]
+    for _ in range(5):
+        root.ask("ACL", "SETUSER", "ada", "resetkeys", "~mine:*")
+        assert all(one.call("GET", "other").startswith("NOPERM") and one.call("GET", "mine:") is None for one in hers)
+        root.ask("ACL", "SETUSER", "ada", "allkeys")
+        assert [one.call("GET", "other") for one in hers] == [None] * 3
+    assert hers[0].call("ACL", "DELUSER", "ada", "nobody") == 1
+    assert all(map(has_ended, hers))
+    assert at(three, 1).call("AUTH", "ada", TOKEN).startswith("WRONGPASS")
+
+
+def test_changes_at_several_nodes_at_once_all_count(three, root, at):
+    def grant(place):
+        connection = at(three, place, "default", "root")
+        for number in range(5):
+            connection.ask("ACL", "SETUSER", "many", f"~{place}{number}")
+
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(grant, range(3)))
+    assert len(as_fields(root.ask("ACL", "GETUSER", "many"))["keys"].split()) == 15
+
+
+@pytest.mark.parametrize(
+    ("line", "rule"),
+    [
+        ("SUBSCRIBE news", "resetchannels"), ("PSUBSCRIBE n*", "resetchannels"), ("MONITOR", "-monitor"), ("PING", "off"),
+        ("RAFT.WATCH PREFIX a", "resetkeys"), ("CLIENT TRACKING ON BCAST", "-client"), ("BLPOP absent 0", "resetkeys"),
+    ],
+)  # fmt: skip
+def test_what_goes_on_ends_with_the_right_to_it(three, root, at, line, rule):
+    add(root, "bob", "+@all ~a* &n*")
+    his, there = at(three, 0, "bob"), at(three, 0, "default", "root")
+    his.ask("HELLO", 3)
+    his.send(encode(line.split()))
+    name = line.split()[0].lower().encode()
+    wait_until(lambda: any(b"cmd=" + name in one and b"user=bob" in one for one in there.ask("CLIENT", "LIST").splitlines()), "it runs")  # fmt: skip
+    root.ask("ACL", "SETUSER", "bob", "-get")
+    assert b"user=bob" in there.ask("CLIENT", "LIST")
+    root.ask("ACL", "SETUSER", "bob", rule)
+    assert b"user=bob" not in there.ask("CLIENT", "LIST")
+
+
+def test_a_transaction_is_judged_again_when_it_runs(three, root, at):
+    add(root, "cy", "role:readwrite")
+    his = at(three, 0, "cy")
+    his.ask("MULTI")
+    his.ask("SET", "late", "1")
+    root.ask("ACL", "SETUSER", "cy", "role:readonly")
+    assert his.call("EXEC").startswith("NOPERM")
+    assert his.call("GET", "late") is None
+
+
+def test_nobody_gets_the_replies_of_another_users_session(three, root, at):
+    add(root, "eve", "+@all ~eve:*")
+    hers, theirs = at(three, three.follower(), "eve"), root.ask("RAFT.SESSION", "OPEN")
+    root.ask("SET", "secret", "42")
+    assert root.ask("RAFT.SESSION", "RUN", theirs, 1, 0, "GETDEL", "secret") == b"42"
+    own = hers.ask("RAFT.SESSION", "OPEN")
+    for session in (theirs, theirs + own[32:]):
+        assert hers.call("RAFT.SESSION", "RUN", session, 1, 0, "GET", "eve:1").startswith("SESSIONEXPIRED")
+    for connection in (hers, at(three, three.leader(), "eve")):
+        assert connection.call("RAFT.SESSION", "RUN", own, 1, 0, "INCR", "eve:1") == 1
+
+
+def test_a_refused_request_of_a_session_keeps_its_place_in_a_pipeline(root):
+    run = ["RAFT.SESSION", "RUN", root.ask("RAFT.SESSION", "OPEN")]
+    root.send(encode([*run, 1, 0, "SET", "k", "v"]) + encode([*run, 2, 0, "SET"]) + encode([*run, 3, 0, "GET", "k"]))
+    assert [root.read()[:3] for _ in range(3)] == ["OK", "ERR", b"v"]
+
+
+def test_what_follows_a_slow_login_in_its_packet_may_be_large(three, root, at):
+    root.ask("ACL", "SETUSER", "dan", "on", ">chosen", "role:readwrite")
+    rest = encode(["SET", "large", "v" * 40_000]) + encode(["STRLEN", "large"])
+    right, wrong = at(three, 0), at(three, 0)
+    right.send(encode(["AUTH", "dan", "chosen"]) + rest)
+    assert [right.read() for _ in range(3)] + [right.call("PING")] == ["OK", "OK", 40_000, "PONG"]
+    wrong.send(encode(["AUTH", "dan", "guessed"]) + rest[:100])
+    assert [wrong.read()[:9] for _ in range(2)] == ["WRONGPASS", "ERR Proto"]
+    root.ask("ACL", "SETUSER", "dan", "resetpass")
+    assert right.call("AUTH", "dan", "chosen").startswith("WRONGPASS")
+    assert right.call("RESET") == "RESET"
+    assert right.call("GET", "large").startswith("NOAUTH")
+
+
+def test_redis_py_and_our_client(three):
+    with redis.Redis(port=three.ports[three.leader()], password="root", decode_responses=True) as theirs:
+        theirs.acl_setuser("app", enabled=True, passwords=[f"+{TOKEN}"], categories=["+read", "+write", "+scripting"], keys=["app:*"])  # fmt: skip
+        assert theirs.acl_getuser("app")["keys"] == ["~app:*"]
+        theirs.acl_log_reset()
+        with RaftKV(three.addresses[:1], username="app", password=TOKEN) as ours:
+            assert ours.incr("app:n") == 1
+            with pytest.raises(AuthError, match="NOPERM"):
+                ours.incr("n")
+            assert ours.execute("EVAL", "redis.pcall('del', 'secret') return 1", 0) == 1
+            assert ours.get("app:n") == b"1"
+        found = [(one["username"], one["context"], one["object"], one["count"]) for one in theirs.acl_log()]
+        assert found == [("app", "lua", "secret", 1), ("app", "toplevel", "n", 1)]
+    with RaftKV(three.addresses, password="root", decode_responses=True) as ours:
+        assert ours.acl_setuser("app", f">{ours.acl_genpass()}") is True
+        assert (ours.acl_whoami(), len(ours.acl_list())) == ("default", len(ours.acl_users()))
+        assert ours.acl_deluser("app") == 1
+
+
+def test_a_file_of_users(three, root, at):
+    first, before = at(three, 2, "first", "chosen"), root.ask("ACL", "LIST")
+    root.ask("ACL", "SAVE")
+    add(root, "later", "+@all")
+    later = at(three, 2, "later")
+    root.ask("ACL", "LOAD")
+    assert at(three, 2, "default", "root").ask("ACL", "LIST") == before
+    assert has_ended(later)
+    assert first.call("ACL", "WHOAMI") == b"first"
+
+
+def test_the_command_line_and_the_audit_trail(three, at):
+    def raftkv(*words, place=0):
+        return FORKS.run(*words, "-p", str(three.ports[place]), "-a", "root")
+
+    token = raftkv("user", "add", "zoë", "--role", "admin", "--generate").stdout.strip()
+    at(three, 1, "zoë", token).ask("CONFIG", "SET", "timeout", "0", "requirepass", "root")
+    assert "already" in raftkv("user", "add", "zoë", "--generate").stderr
+    words = [sys.executable, "-m", "raftkv", "user", "passwd", "zoë", "-p", str(three.ports[2]), "-a", "root"]
+    subprocess.run(words, input="\ufeffhunter 2\r\n".encode(), check=True, timeout=60)
+    assert at(three, 0, "zoë", "hunter 2").call("AUTH", "\x1b[2J", token).startswith("WRONGPASS")
+    assert json.loads(raftkv("user", "ls", "--json").stdout)[-1] == {"name": "zoë", "state": "on", "passwords": "1", "role": "admin"}  # fmt: skip
+    assert raftkv("user", "del", "zoë").returncode == 0
+    found = map(json.loads, raftkv("audit", "--json", "-n", "4", place=1).stdout.splitlines())
+    assert [(one["node"], one["user"], one["command"], one["outcome"]) for one in found] == [
+        ("n1", "default", "ACL SETUSER zoë reset on (redacted) role:admin", "OK"),
+        ("n2", "zoë", "CONFIG SET timeout 0 requirepass (redacted)", "OK"),
+        ("n3", "default", "ACL SETUSER zoë resetpass (redacted)", "OK"),
+        ("n1", "default", "ACL DELUSER zoë", "OK"),
+    ]
+    assert r"'\x1b[2J'" in raftkv("audit", "--refusals", "-n", "1").stdout
+    files = [one for one in three.members[2].data.rglob("*") if one.is_file() and one.name != "reserve"]
+    assert not any(b"hunter 2" in one.read_bytes() for one in files)
+
+
+def test_a_node_that_was_cut_off_is_named_and_passes_nothing_on_for_a_removed_user(three, root, at):
+    add(root, "gone", "role:readwrite")
+    leader, away = three.leader(), three.follower()
+    his, there = at(three, away, "gone"), at(three, away, "default", "root")
+    there.ask("FAULT", "CUT", "*")
+    try:
+        wait_until(lambda: not three.status(away, "leader")["leader"], "it has lost its leader")
+        with RaftKV([three.addresses[leader]], password="root") as ours, pytest.raises(PartialError, match=f"by n{away + 1};"):  # fmt: skip
+            ours.acl_deluser("gone")
+        local = at(three, away, "gone")
+        local.ask("SELECT", 1)
+        local.ask("SET", "eventual", "by what this node knows")
+    finally:
+        there.ask("FAULT", "HEAL")
+    with pytest.raises(ConnectionError):
+        wait_until(lambda: his.call("SET", "after", "removal") == "OK", "the connection ends")
+    three.wait_ready()
+    assert has_ended(local)
+    assert there.ask("GET", "after") is None
+
+
+# ---------------------------------------------------------------- starts
+def test_a_node_that_has_missed_the_first_users_lets_no_stranger_at_the_data(cluster, at):
+    away = cluster.follower()
+    cluster.kill(away)
+    root = at(cluster, cluster.leader())
+    assert root.call("ACL", "SETUSER", "default", f">{TOKEN}").startswith("PARTIAL")
+    others = cluster.running
+    for place in others:
+        cluster.pause(place)
+    cluster.start(away)
+    stranger = at(cluster, away)
+    wait_until(lambda: stranger.call("PING") == "PONG", "it serves")
+    stranger.send(encode(["SET", "by", "stranger"]))
+    for place in others:
+        cluster.resume(place)
+    with pytest.raises(ConnectionError):
+        assert stranger.read().startswith("CLUSTERDOWN")
+        wait_until(lambda: stranger.call("SET", "by", "stranger") == "OK", "the connection ends")
+    cluster.password = TOKEN
+    cluster.wait_ready()
+    assert root.ask("GET", "by") is None
+
+    root.ask("ACL", "SETUSER", "ada", "on", ">chosen", "role:readonly")
+    cluster.kill(0, 1, 2)
+    cluster.start(away)  # alone: it applies nothing of its log
+    hers = at(cluster, away, "ada", "chosen")
+    wait_until(lambda: hers.call("PING") == "PONG", "it serves")
+    assert hers.call("CONFIG", "GET", "*").startswith("NOPERM")
+    assert at(cluster, away).call("CONFIG", "GET", "*").startswith("NOAUTH")
+
+
+def test_a_first_start_with_a_password_and_the_way_back_in(make_cluster, at):
+    cluster = make_cluster(admin_password="first", wait=False)
+    assert at(cluster, 0).call("GET", "k").startswith("NOAUTH")
+    admins = [at(cluster, place, "admin", "first") for place in range(3)]
+    wait_until(lambda: all(one.call("SET", "k", "v") == "OK" for one in admins), "all serve")
+    admins[0].ask("ACL", "SETUSER", "admin", "resetpass", ">forgotten")
+    cluster.kill(0, 1, 2)
+    (cluster.members[1].data / "users").write_bytes(b"damaged")
+    cluster.variables[1] = {"RAFTKV_ADMIN_PASSWORD": ""}
+    cluster.start(1)
+    assert at(cluster, 1).call("INFO").startswith("NOAUTH")
+    cluster.start(0)
+    wait_until(lambda: at(cluster, 1).call("AUTH", "admin", "forgotten") == "OK", "it has the users again")
+    assert at(cluster, 0).call("AUTH", "admin", "first").startswith("WRONGPASS")
+    cluster.variables[2] = {"RAFTKV_ADMIN_PASSWORD": TOKEN, "RAFTKV_RESET_ADMIN": "yes"}
+    cluster.start(2)
+    wait_until(lambda: at(cluster, 0).call("AUTH", "admin", TOKEN) == "OK", "admin is made anew")
