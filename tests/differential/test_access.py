@@ -27,7 +27,7 @@ from tests.differential.resp import Connection
 WORDS = b"""
     on off nopass resetpass reset allkeys resetkeys allchannels resetchannels allcommands nocommands clearselectors
     +@all +@all +@all +@all -@all +@read +@write -@write -@dangerous +@string -@slow -@FAST +@pubsub +@keyspace -@list +get -get
-    -SET +mget +config|get -config +config -config|set +select|0 -select +xgroup -xgroup|create ~a* ~? ~[a-m]* %R~* %W~* %W~x*
+    -SET +mget +config|get -config +config -config|set +select|0 -select +xgroup -xgroup|create ~a* ~? ~[a-m]* %R~* %W~?* %W~x*
     %rw~s* ~k* %R~l* %W~l* ~z* ~h* &news* &n?ws
 """.split()
 RULES = [*WORDS, b"(+@read ~*)", b"(+@write %W~? &news)", b"(+@all ~x ~a ~b)", b"#" + b"a" * 64]
@@ -118,7 +118,8 @@ def differs(command, argv):
         or (command.name.startswith("SORT") and looks_at_other_keys(argv))  # Redis refuses that only when it runs
         or (command.name == "PFMERGE" and len(keys) == 1)  # Redis 7.0 overlooks this key
         or b"" in keys  # its %R~* leaves out the empty key
-        or command.name in {"XREAD", "BITFIELD"}  # wrong words, which the command refuses, are read otherwise
+        or command.name
+        in {"XREAD", "BITFIELD", "SORT_RO"}  # wrong words, which the command refuses, are read otherwise
         or (command.key_finder is not None and len(keys) <= command.name.endswith("STORE"))  # the same
     )
 
