@@ -26,6 +26,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Generic, Literal, Self, overload
 
 from raftkv.client.commands.caller import T
+from raftkv.client.commands.documents import HasJson
 from raftkv.client.commands.lists import End
 from raftkv.client.commands.zranges import Aggregate
 from raftkv.client.words import Moment, Shape, Span, Word, Words
@@ -47,8 +48,8 @@ def render() -> str:
     ]
     return "\n".join([
         _HEAD,
-        "class AsyncCommands(Generic[T]):", _CALL, *awaited, "",
-        "class PipelineCommands(Generic[T]):", _CALL, *queued, "",
+        "class AsyncCommands(HasJson, Generic[T]):", _CALL, *awaited, "",
+        "class PipelineCommands(HasJson, Generic[T]):", _CALL, *queued, "",
     ])  # fmt: skip
 
 

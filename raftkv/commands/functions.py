@@ -10,6 +10,7 @@ from typing import Final
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.glob import compile_glob
+from raftkv.commands.json_versions import note_script
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.script_runs import keys_of_script, number_of_keys, runs_of
 from raftkv.commands.scripts import check_flush, not_busy
@@ -153,6 +154,7 @@ def function_load(ctx: Context, argv: Argv) -> Reply:
         raise CommandError(f"Library '{name.decode()}' already exists")
     others = {one: code for one, code in library.functions.items() if one != name}
     _change(library, {**others, name: argv[-1]})
+    note_script(ctx, argv[-1])
     return name
 
 
@@ -257,6 +259,7 @@ def function_restore(ctx: Context, argv: Argv) -> Reply:
         libraries.pop(name, None)
         libraries[name] = code
     _change(library, libraries)
+    note_script(ctx, b" ".join(libraries.values()))
     return OK
 
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from raftkv.commands.args import is_canonical_int, parse_int, syntax_error
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.documents.document import TYPE_NAME
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import type_name
@@ -37,6 +38,8 @@ def _encoding(value: Any) -> bytes:
         if is_canonical_int(value):
             return b"int"
         return b"embstr" if len(value) <= _EMBSTR_BYTES_MAX else b"raw"
+    if kind == TYPE_NAME:
+        return b"raw"
     if kind in ("list", "stream"):
         return b"quicklist" if kind == "list" else b"stream"
     if kind == "set":
@@ -135,6 +138,8 @@ def _memory(key: bytes, value: Any, samples: int) -> int:
         return _part_bytes(key) + _part_bytes(value)
     if kind == "stream":
         return _part_bytes(key) + int(value.memory())
+    if kind == TYPE_NAME:
+        return _part_bytes(key) + int(value.memory)
     count = len(value)
     taken = count if samples == 0 else min(samples, count)
     width = 2 if kind in ("hash", "zset") else 1

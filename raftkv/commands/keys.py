@@ -82,7 +82,7 @@ def touch(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "TYPE", arity=2, flags="readonly fast", keys=(1, 1, 1), group="generic", since="1.0.0", syntax="key",
-    summary="Which type a key has: string, list, set, zset, hash or stream; none if it is missing.",
+    summary="Which type a key has: string, list, set, zset, hash, stream or ReJSON-RL; none if it is missing.",
 )  # fmt: skip
 def type_(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.get(argv[1])

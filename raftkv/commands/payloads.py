@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.commands.args import INT64_MAX, invalid_expire, parse_int, syntax_error
+from raftkv.commands.json_versions import knows_documents
 from raftkv.commands.registry import Argv, Context, command, lookup
+from raftkv.documents.document import Document
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.store import payloads, rdb
@@ -88,6 +90,12 @@ def restore(ctx: Context, argv: Argv) -> Reply:
         raise CommandError("Bad data format") from error
     if isinstance(value, payloads.StreamSteps):
         value = _stream(ctx, value)
+    if isinstance(value, Document) and not knows_documents(ctx):
+        raise CommandError("Bad data format")
+    if isinstance(value, Document | Stream) and ctx.db.eventual:
+        raise CommandError(
+            f"database {ctx.db_index} is eventual and has no documents or streams. Use a linearizable one"
+        )
     if at_ms and not absolute:
         at_ms += ctx.now_ms
     if at_ms > INT64_MAX:
@@ -96,6 +104,7 @@ def restore(ctx: Context, argv: Argv) -> Reply:
         ctx.db.delete(key)
         return "OK"
     ctx.keyspace.has_streams |= isinstance(value, Stream)
+    ctx.keyspace.has_documents |= isinstance(value, Document)
     ctx.db.set(key, value)
     if at_ms:
         ctx.db.set_expiry(key, at_ms)

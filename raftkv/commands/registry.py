@@ -61,7 +61,7 @@ class Context:
     _rng: Random | None = None
     gate: Gate | None = None
     """Runs the commands of a script, where it is not enough to call their functions."""
-    version: int = 2
+    version: int = 3
     """Of the entry (:mod:`raftkv.machine.vocabulary`): in the first, SCRIPT LOAD changed nothing."""
 
     publish: Publish | None = None
@@ -130,7 +130,7 @@ class Command:
     keys: tuple[int, int, int]
     """First key, last key (negative: from the end), step; (0, 0, 0): no keys."""
     group: str
-    """string list set hash sorted-set stream generic transactions connection server cluster sentinel raft scripting"""
+    """string list set hash sorted-set stream json generic transactions connection server cluster sentinel raft scripting"""
     since: str
     """The Redis version that has it, or the raftkv version for our own."""
     summary: str

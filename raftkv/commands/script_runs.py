@@ -7,6 +7,7 @@ from hashlib import sha1
 from typing import Any, Final, NamedTuple
 
 from raftkv.commands.args import parse_int
+from raftkv.commands.json_versions import knows_documents
 from raftkv.commands.registry import TABLE, Argv, Command, Context
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
@@ -45,7 +46,7 @@ class ScriptRuns:
         self._direct = {
             name: (one.function, one.arity, one.write)
             for name, one in TABLE.items()
-            if one.scope == "data" and not one.subcommands and "noscript" not in one.flags
+            if one.scope == "data" and not one.subcommands and "noscript" not in one.flags and one.group != "json"
         }
         """By the usual spellings: one look-up for nearly all commands."""
         self._ctx = Context(Keyspace())
@@ -91,6 +92,8 @@ class ScriptRuns:
                 if special is _publish and self._reads:
                     raise CommandError(WRITES_REFUSED)
                 return special(ctx, argv)
+            if argv[0].upper().startswith(b"JSON.") and not knows_documents(ctx):
+                raise CommandError("Unknown Redis command called from script")
             command = _find(argv)
             found = command.function, command.arity, command.write
         function, arity, writes = found

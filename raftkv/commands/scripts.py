@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.commands.json_versions import note_script
 from raftkv.commands.lock_scripts import LOCK_SCRIPTS
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.script_runs import Script, digest_of, keys_of_script, number_of_keys, runs_of
@@ -65,6 +66,7 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
     script = runs.script(argv[1])
     if script.program.digest not in library.scripts:
         library.pass_by(script.program.digest, argv[1])
+    note_script(ctx, argv[1])
     return runs.run(ctx, script.program, argv, count, reads=script.flags is not None and b"no-writes" in script.flags)
 
 
@@ -119,6 +121,7 @@ def script_load(ctx: Context, argv: Argv) -> Reply:
     if ctx.version > 1:
         runs_of(library).script(argv[2])
         library.load(name, argv[2])
+        note_script(ctx, argv[2])
     return name
 
 

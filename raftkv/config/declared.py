@@ -196,6 +196,11 @@ class Declared:
         "Close a client that leaves more than this of its replies unread. Read larger values in parts (GETRANGE).",
         runtime=True,
     )
+    redis_replica_json: str = _setting(
+        "string", Choice(("string", "module")),
+        "What a Redis that follows this node gets of a JSON document: its text as a string, or the type of RedisJSON, "
+        "without which that Redis then loads nothing.",
+    )  # fmt: skip
     notify_keyspace_events: str = _setting(
         "", Name("[KEg$lshzxetdnmA]*", "some of the letters KEg$lshzxetdnmA", optional=True),
         "Tell subscribers of this node what happens to keys, as Redis does; each write costs more then.", runtime=True,

@@ -20,8 +20,11 @@ FIRST: Final = frozenset({"SETNX", "MSETNX", "HSETNX", "RENAMENX"})
 """Commands that mean "if nobody else has", which one node cannot know. So does SET with NX."""
 ELSEWHERE: Final = frozenset({"MOVE", "SWAPDB"})
 """Commands that work on two databases. So does COPY with DB."""
-STREAM: Final = "stream"
-"""The group of commands that are refused: ids must grow, whoever gives them."""
+ABSENT: Final = {
+    "stream": "streams: nodes that do not hear each other would give entries in another order",
+    "json": "JSON documents: nodes that do not hear each other would overwrite each other's changes",
+}
+"""The groups of commands that are refused, and why."""
 FLUSHES: Final = frozenset({"FLUSHDB", "FLUSHALL"})
 _LOOKED_AT: Final = SUMS | FIRST | ELSEWHERE | {"SET", "COPY", "ZADD"} | FLUSHES
 """Those of which it is not enough to know what they have changed."""
@@ -57,7 +60,9 @@ class EventualRunner(Runner):
         self._usual = {
             name
             for name in self._direct
-            if TABLE[name].full_name not in _LOOKED_AT and TABLE[name].group != STREAM and TABLE[name].blocking is None
+            if TABLE[name].full_name not in _LOOKED_AT
+            and TABLE[name].group not in ABSENT
+            and TABLE[name].blocking is None
         }
         self._sums = {name for name in self._direct if TABLE[name].full_name in SUMS}
 
@@ -90,10 +95,9 @@ class EventualRunner(Runner):
         except CommandError as error:
             return error
         name = command.full_name
-        if command.group == STREAM:
+        if command.group in ABSENT:
             return CommandError(
-                f"database {context.db_index} is eventual and has no streams: nodes that do not hear each other would give "
-                "entries in another order. Use a linearizable database"
+                f"database {context.db_index} is eventual and has no {ABSENT[command.group]}. Use a linearizable database"
             )
         if refusal is not None:
             return refusal

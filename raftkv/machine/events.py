@@ -20,7 +20,7 @@ Tell: TypeAlias = Callable[[str, bytes, int, bytes], None]
 Change: TypeAlias = tuple[int, bytes]
 """Database and key."""
 
-GENERIC, STRING, LIST, SET, HASH, ZSET, STREAM, EXPIRED = "g$lshztx"
+GENERIC, STRING, LIST, SET, HASH, ZSET, STREAM, MODULE, EXPIRED = "g$lshztdx"
 
 _CLASSES: Final = {
     STRING: "APPEND:append GETSET:set INCRBYFLOAT:incrbyfloat SET:set SETNX:set SETRANGE:setrange "
@@ -37,6 +37,10 @@ _CLASSES: Final = {
     "ZDIFFSTORE:zdiffstore ZINTERSTORE:zinterstore ZUNIONSTORE:zunionstore ZRANGESTORE:zrangestore GEOADD:zadd "
     "GEOSEARCHSTORE:geosearchstore GEORADIUS:georadiusstore GEORADIUSBYMEMBER:georadiusstore",
     STREAM: "XADD:xadd XDEL:xdel XTRIM:xtrim XSETID:xsetid",
+    MODULE: "JSON.SET:json.set JSON.MSET:json.mset JSON.MERGE:json.merge JSON.DEL:json.del JSON.FORGET:json.del "
+    "JSON.CLEAR:json.clear JSON.NUMINCRBY:json.numincrby JSON.NUMMULTBY:json.nummultby JSON.STRAPPEND:json.strappend "
+    "JSON.TOGGLE:json.toggle JSON.ARRAPPEND:json.arrappend JSON.ARRINSERT:json.arrinsert JSON.ARRPOP:json.arrpop "
+    "JSON.ARRTRIM:json.arrtrim",
 }  # fmt: skip
 _USUAL: Final = {
     name.encode(): (kind, event.encode())

@@ -341,7 +341,7 @@ class StateMachine:
     # ------------------------------------------------------------ copies in Redis' form
     def rdb(
         self, facts: dict[str, str], *, empty: bool = False, functions: bool = False,
-        others: Mapping[int, Database] | None = None,
+        others: Mapping[int, Database] | None = None, modules: bool = True,
     ) -> Iterator[bytes]:  # fmt: skip
         """All databases as an RDB file, in chunks; ``empty`` is one without a key. ``others`` stand in the place of these.
 
@@ -351,7 +351,7 @@ class StateMachine:
         found = others or {}
         databases = [found.get(number, one) for number, one in enumerate(self.keyspace.databases)]
         libraries = self.keyspace.library.functions.values() if functions else ()
-        yield from rdb.dump([] if empty else databases, facts, libraries)
+        yield from rdb.dump([] if empty else databases, facts, libraries, modules=modules)
 
     # ------------------------------------------------------------ snapshots
     def dump(self) -> Iterator[bytes]:

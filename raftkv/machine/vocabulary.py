@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from raftkv.commands.json_versions import CARRIERS, shows_documents
 from raftkv.commands.registry import Argv
 from raftkv.machine.batch import ORDER, VERSION, WAITING
 
@@ -43,13 +44,16 @@ UNSEEN: Final = frozenset({b"XADD"})
 """Of version 2, the commands that :mod:`raftkv.fast` does, so that nobody looks into them: only names are known."""
 GROUP_VERSIONS: Final = {WAITING: 2, ORDER: 3}
 """Of entries with a group of such a kind."""
-_SPELLED: Final = _FIRST | {name.lower() for name in _FIRST}
+_SPELLED: Final = {spelling for name in _FIRST - CARRIERS for spelling in (name, name.lower())}
 
 
 def version_for(commands: Iterable[Argv]) -> int:
     """Of an entry with these commands."""
+    commands = list(commands)
     names = {argv[0] for argv in commands}
     if names <= _SPELLED:
         return 1
     names = {name.upper() for name in names}
+    if not names.isdisjoint(CARRIERS) and any(map(shows_documents, commands)):
+        return VERSION
     return 1 if names <= _FIRST else 2 if names <= _SECOND else VERSION

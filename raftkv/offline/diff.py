@@ -9,7 +9,7 @@ from typing import Any, Literal
 from raftkv.commands.glob import compile_glob
 from raftkv.offline.entries import word_text
 from raftkv.store.keyspace import Database, type_name
-from raftkv.store.rebuild import element_bytes, elements_of, live, score_text
+from raftkv.store.rebuild import SINGLE, element_bytes, elements_of, live, score_text
 
 SHOWN_BYTES = 40
 """Of a value, or of an element that tells two values apart."""
@@ -100,6 +100,8 @@ def _same(old: list[Any], new: list[Any]) -> bool:
         return False
     if type_name(value) == "set":
         return set(value) == set(other)  # its own comparison is a replica's, for which the order counts (SPOP)
+    if type_name(value) in SINGLE:
+        return elements_of(value) == elements_of(other)
     return bool(value == other)
 
 
@@ -111,7 +113,7 @@ def _side(found: list[Any] | None) -> Side | None:
     shown = [_text(one) for one in elements[:ELEMENTS_SHOWN]]
     if len(elements) > ELEMENTS_SHOWN:
         shown.append("...")
-    text = shown[0] if kind == "string" else "[" + ", ".join(shown) + "]"
+    text = shown[0] if kind in SINGLE else "[" + ", ".join(shown) + "]"
     return Side(kind, len(elements), sum(map(element_bytes, elements)), text, expire_at_ms)
 
 

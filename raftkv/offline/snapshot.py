@@ -19,7 +19,7 @@ from raftkv.offline.entries import explain, members, time_text, word_text
 from raftkv.offline.state import SnapshotState, load_snapshot
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import Keyspace, type_name
-from raftkv.store.rebuild import commands, element_bytes, elements_of, live, pieces
+from raftkv.store.rebuild import SINGLE, commands, element_bytes, elements_of, index_commands, live, pieces
 
 _SNAPSHOTS: Final = "snapshots"
 LARGEST_SHOWN: Final = 10
@@ -177,8 +177,8 @@ def state_of(path: Path) -> SnapshotState:
 def as_resp(keyspace: Keyspace) -> Iterator[bytes]:
     """Commands that make all live keys again, for ``redis-cli --pipe``."""
     for number, database in enumerate(keyspace.databases):
-        if database.size:
-            yield encode_commands([[b"SELECT", b"%d" % number]])
+        if database.size or database.collections:
+            yield encode_commands([[b"SELECT", b"%d" % number], *index_commands(database)])
         for piece in pieces(number, database):
             yield encode_commands(commands(piece))
 
@@ -194,7 +194,7 @@ def as_json(keyspace: Keyspace) -> Iterator[dict[str, Any]]:
                 "key": _json(key),
                 "type": kind,
                 "expire_at_ms": expire_at_ms,
-                "value": elements[0] if kind == "string" else elements,
+                "value": elements[0] if kind in SINGLE else elements,
             }
 
 

@@ -17,6 +17,7 @@ from raftkv.errors import RaftKVError
 from raftkv.protocol.replies import (
     OK,
     BigNumber,
+    ByProtocol,
     Coordinate,
     Named,
     NilArray,
@@ -134,6 +135,7 @@ _ENCODERS: Final[dict[int, dict[type, _Encode]]] = {
         dict: _map2,
         Pairs: _pairs2,
         Named: _array2,
+        ByProtocol: lambda value: encode(value.resp2, 2),
         Verbatim: lambda value: _bulk(value.text),
     },
     3: _SHARED
@@ -150,6 +152,7 @@ _ENCODERS: Final[dict[int, dict[type, _Encode]]] = {
         dict: _map3,
         Pairs: _array3,
         Named: _named3,
+        ByProtocol: lambda value: encode(value.resp3, 3),
         Verbatim: _verbatim3,
         BigNumber: lambda value: b"(%b\r\n" % value,
     },

@@ -19,6 +19,7 @@ Python             RESP2                                    RESP3
 ``Named``          array of two-element arrays              map
 ``Verbatim``       bulk string                              verbatim string
 ``BigNumber``      bulk string                              big number
+``ByProtocol``     its ``resp2``                            its ``resp3``
 ``RaftKVError``    error                                    error
 ``Raw``            already encoded for the connection       the same
 =================  =======================================  ==========================
@@ -85,6 +86,14 @@ class Verbatim:
 
     text: bytes
     kind: str = "txt"
+
+
+@dataclass(slots=True)
+class ByProtocol:
+    """A reply that has another shape in RESP3, as some of RedisJSON's have."""
+
+    resp2: Reply
+    resp3: Reply
 
 
 class BigNumber(bytes):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from raftkv.protocol.replies import NilArray, Reply, Verbatim
+from raftkv.protocol.replies import ByProtocol, NilArray, Reply, Verbatim
 
 SMALL: Final = frozenset({str, int, bool, float, type(None), NilArray})
 """Types of replies whose size does not matter."""
@@ -34,4 +34,6 @@ def payload_bytes(reply: Reply) -> int:
         return sum(map(payload_bytes, reply))
     if isinstance(reply, dict):
         return sum(map(payload_bytes, reply)) + sum(map(payload_bytes, reply.values()))
+    if isinstance(reply, ByProtocol):
+        return payload_bytes(reply.resp2)
     return len(reply.text) if isinstance(reply, Verbatim) else 0

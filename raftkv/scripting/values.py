@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Any, Final
 
 from raftkv.errors import CommandError
-from raftkv.protocol.replies import BigNumber, NilArray, Pairs, Reply, SetReply, Verbatim
+from raftkv.protocol.replies import BigNumber, ByProtocol, NilArray, Pairs, Reply, SetReply, Verbatim
 
 OK, ERROR, ROW, ENDED, EMPTY, MARKED = range(1, 7)
 """The same numbers stand in lua/core.lua."""
@@ -40,6 +40,8 @@ def into(reply: Reply, resp: int, table: Table) -> Any:
         return error_text(reply), ERROR
     if kind is list and len(reply) <= ROW_MAX and set(map(type, reply)) <= _SIMPLE:
         return (0, ROW, *reply)
+    if kind is ByProtocol:
+        return into(reply.resp2 if resp == 2 else reply.resp3, resp, table)
     return _nested(reply, resp, table), MARKED
 
 
@@ -62,6 +64,8 @@ def _nested(reply: Reply, resp: int, table: Table) -> Any:
         return text if resp == 2 else table({b"double": reply})
     if isinstance(reply, CommandError):
         return table({b"err": error_text(reply)})
+    if isinstance(reply, ByProtocol):
+        return _nested(reply.resp2 if resp == 2 else reply.resp3, resp, table)
     if isinstance(reply, Verbatim):
         if resp == 2:
             return reply.text

@@ -156,7 +156,9 @@ class ServerNode:
         begun_s = int(clock.wall_ms() / 1000 - (clock.monotonic() - self.started))
         self.saves = Saves(raft, clock, begun_s)
         self.backups = Backups(clock.monotonic)
-        self.replicas = Replicas(self.run_id, raft, machine, clock, self.log, self._views)
+        self.replicas = Replicas(
+            self.run_id, raft, machine, clock, self.log, self._views, self.settings.redis_replica_json
+        )
         self.archiver = make_archiver(settings, raft, clock, self.log, loop.call_soon_threadsafe)
 
     def _hear(self) -> None:

@@ -16,10 +16,12 @@ import struct
 import sys
 from array import array
 from collections.abc import Iterable
+from itertools import chain
 from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest, xxh3_128_digest, xxh3_128_hexdigest
 
+from raftkv.documents.indexes import definitions_of
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.kinds import kind_of
 from raftkv.store.slots import SLOTS
@@ -73,6 +75,15 @@ def _expiry_bytes(database: Database, keys: list[bytes]) -> bytes:
 
 
 # ------------------------------------------------------------------ the state
+def _beside_keys(keyspace: Keyspace) -> bytes:
+    """Stands for scripts, functions and the definitions of indexes; empty while there are none."""
+    found = keyspace.library.digest()
+    for index, database in enumerate(keyspace.databases if keyspace.has_documents else ()):
+        if database.collections is not None:
+            found += _digest_parts([bytes([index]), *chain.from_iterable(definitions_of(database.collections))])
+    return found
+
+
 class StateDigest:
     """The digest of one keyspace. One at a time: it consumes :meth:`Database.take_dirty`."""
 
@@ -96,7 +107,7 @@ class StateDigest:
                 dirty = list(database.used_slots())
             _refresh(database, cached, dirty)
             parts += [struct.pack("<B", index), _little_endian(cached)]
-        return xxh3_128_hexdigest(b"".join([*parts, self._keyspace.library.digest()]))
+        return xxh3_128_hexdigest(b"".join([*parts, _beside_keys(self._keyspace)]))
 
     def window(self, start: int, count: int) -> bytes:
         """16 bytes that stand for slots ``start .. start+count-1`` of all databases, computed from the data.
@@ -110,7 +121,7 @@ class StateDigest:
                 digests = array("Q", [slot_digest(database, slot) for slot in slots])
                 if any(digests):
                     parts += [struct.pack("<B", index), _little_endian(digests)]
-        return xxh3_128_digest(b"".join([*parts, self._keyspace.library.digest()]))
+        return xxh3_128_digest(b"".join([*parts, _beside_keys(self._keyspace)]))
 
 
 def joined(windows: Iterable[bytes]) -> bytes:
@@ -138,4 +149,4 @@ def digest_of(keyspace: Keyspace) -> str:
             digests = array("Q", bytes(8 * SLOTS))
             _refresh(database, digests, database.used_slots())
             parts += [struct.pack("<B", index), _little_endian(digests)]
-    return xxh3_128_hexdigest(b"".join([*parts, keyspace.library.digest()]))
+    return xxh3_128_hexdigest(b"".join([*parts, _beside_keys(keyspace)]))

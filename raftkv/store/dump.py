@@ -5,6 +5,7 @@ byte of a body says what it is:
 
 =====  =======  ==================================================================================================
 ``H``  header   magic ``raftkv``, version (u16), ``now_ms`` (i64)
+``I``  index    database (u8), then collection, prefix and path of an index over documents, as a row of strings
 ``K``  keys     database (u8), then rows of a table in columns: slots and keys in each, kinds, lengths of keys and
                 values, keys, values (below)
 ``X``  expiry   database (u8), count (u32), lengths of keys (u32 each), times in ms (i64 each), keys
@@ -34,13 +35,14 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftkv.errors import InvariantError
+from raftkv.documents.indexes import Collections, Definition, definitions_of
+from raftkv.errors import CommandError, InvariantError
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.kinds import BY_NUMBER, kind_of
-from raftkv.store.parts import cut, damaged
+from raftkv.store.parts import cut, damaged, pack_parts, unpack_parts
 
-VERSION: Final = 2
-"""2 is written where there may be streams, which programs that read only 1 do not know."""
+VERSION: Final = 3
+"""2 is written where there may be streams, 3 where there may be documents: older programs do not know them."""
 CHUNK_BYTES: Final = 256 * 1024
 """About how long a chunk is; none is longer than twice that."""
 
@@ -84,8 +86,11 @@ def _pieces(data: bytes) -> Iterator[bytes]:
 
 
 def _bodies(keyspace: Keyspace) -> Iterator[bytes]:
-    yield _HEADER.pack(b"H", _MAGIC, VERSION if keyspace.has_streams else 1, keyspace.now_ms)
+    version = 3 if keyspace.has_documents else 2 if keyspace.has_streams else 1
+    yield _HEADER.pack(b"H", _MAGIC, version, keyspace.now_ms)
     for index, database in enumerate(keyspace.databases):
+        for definition in definitions_of(database.collections):  # before the keys, which fill them as they are loaded
+            yield b"I%c%b" % (index, pack_parts(definition))
         if database.size:
             yield from _key_bodies(index, database)
             yield from _expiry_bodies(index, database)
@@ -268,7 +273,7 @@ class Loading:
             for body in _frames(self._buffer):
                 try:
                     self._loader.take(body)
-                except (struct.error, ValueError, IndexError, KeyError) as error:
+                except (struct.error, ValueError, IndexError, KeyError, CommandError) as error:
                     raise damaged(f"a frame does not parse ({error})") from error
 
     def finish(self) -> Keyspace:
@@ -314,6 +319,8 @@ class _Loader:
             self._header(body)
         elif kind == b"K":
             self._keys(body)
+        elif kind == b"I":
+            self._index(body)
         elif kind == b"X":
             self._expiry(body)
         elif kind == b"E":
@@ -340,7 +347,13 @@ class _Loader:
             )
         self._keyspace.now_ms = now_ms
         self._keyspace.has_streams = version > 1
+        self._keyspace.has_documents = version > 2
         self._begun = True
+
+    def _index(self, body: bytes) -> None:
+        database, (name, prefix, path) = self._keyspace.databases[body[1]], unpack_parts(body[2:])[0]
+        database.collections = database.collections or Collections()
+        database.collections.add(Definition(name, prefix, path), database.items())
 
     def _keys(self, body: bytes) -> None:
         _, index, slots, count, has_kinds = _KEYS.unpack_from(body)
@@ -364,6 +377,8 @@ class _Loader:
         ends = accumulate(table[slots:], initial=0)
         for slot, (start, stop) in zip(table[:slots], pairwise(ends), strict=True):
             database.restore(slot, zip(keys[start:stop], values[start:stop], strict=True))
+        if database.collections is not None:
+            database.collections.note_each(keys, database.raw)
 
     def _expiry(self, body: bytes) -> None:
         _, index, count = _EXPIRY.unpack_from(body)

@@ -24,6 +24,8 @@ from collections.abc import Iterable, Iterator
 from itertools import compress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias
 
+from raftkv.documents.document import Document
+from raftkv.documents.indexes import Collections
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.fast import patch, run, run_each
 from raftkv.store.kinds import kind_of
@@ -38,8 +40,8 @@ if TYPE_CHECKING:
 
     from raftkv.fast.plain import Buffer
 
-Value: TypeAlias = "bytes | deque[bytes] | dict[bytes, bytes] | IndexedSet | ZSet | Stream"
-"""string, list, hash, set, sorted set, stream."""
+Value: TypeAlias = "bytes | deque[bytes] | dict[bytes, bytes] | IndexedSet | ZSet | Stream | Document"
+"""string, list, hash, set, sorted set, stream, JSON document."""
 
 DATABASES: Final = 16
 HEAP_SLACK: Final = 64
@@ -58,7 +60,7 @@ EXPIRIES_PER_SLOT: Final = 64
 
 
 def type_name(value: Value) -> str:
-    """What TYPE answers for ``value``: string, list, hash, set, zset or stream. It may be of a subclass."""
+    """What TYPE answers for ``value``: string, list, hash, set, zset, stream or ReJSON-RL. It may be of a subclass."""
     return kind_of(value).name
 
 
@@ -76,7 +78,7 @@ class Database:
     eventual: ClassVar[bool] = False
     """It has to know more of some commands than which keys they have changed."""
 
-    __slots__ = ("_buckets", "_dirty", "_expires", "_heap", "_keyspace", "awaited", "size", "watched")
+    __slots__ = ("_buckets", "_dirty", "_expires", "_heap", "_keyspace", "awaited", "collections", "size", "watched")
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
@@ -90,6 +92,8 @@ class Database:
         self.awaited: dict[bytes, Callable[[bytes], None]] | None = None
         """Called with a changed key by whom it concerns, which must hear of it before the next command runs. Writes to all
         other keys pay nothing for that. None: nobody waits for any key of this database."""
+        self.collections: Collections | None = None
+        """Indexes over its documents, which hear of each changed key; None while there are none."""
 
     # ---------------------------------------------------------------- look-up
     def get(self, key: bytes) -> Any:
@@ -144,12 +148,15 @@ class Database:
             self._allocate()
         return (
             self._buckets or _NO_KEYS, self._expires, self._heap, self._dirty if writes else None,
-            None if self.watched is None else told, self._keyspace.now_ms, IndexedSet, ZSet, REPLIES_ENOUGH, self.eventual,
+            None if self.watched is None and self.collections is None else told,
+            self._keyspace.now_ms, IndexedSet, ZSet, REPLIES_ENOUGH, self.eventual,
             self.awaited,
         )  # fmt: skip
 
     def _grown(self, keys: int, told: list[bytes]) -> None:
         self.size += keys
+        if self.collections is not None:
+            self.collections.note_each(told, self.raw)
         if self.watched is not None:
             for key in told:
                 self.watched(key)
@@ -169,6 +176,8 @@ class Database:
     def touch(self, key: bytes) -> None:
         """Say that the value (or the expiry) at ``key`` was changed in place."""
         self._dirty[key_slot(key)] = 1
+        if self.collections is not None:
+            self.collections.note_each((key,), self.raw)
         if self.watched is not None:
             self.watched(key)
         if self.awaited is not None and key in self.awaited:
@@ -186,6 +195,8 @@ class Database:
             self.size += 1
         bucket[key] = value
         self._dirty[slot] = 1
+        if self.collections is not None:
+            self.collections.note_each((key,), self.raw)
         if self._expires:
             self._expires.pop(key, None)
         if self.watched is not None:
@@ -364,6 +375,8 @@ class Database:
         self.mark_all()
         while self.release(SLOTS_A_STEP):
             pass
+        if self.collections is not None:
+            self.collections.empty()
         self._buckets = []
         self._expires = {}
         self._heap = []
@@ -402,7 +415,7 @@ class Database:
 class Keyspace:
     """The sixteen databases and the time that they see, and what clients run on them."""
 
-    __slots__ = ("databases", "has_streams", "library", "met_ms", "now_ms")
+    __slots__ = ("databases", "has_documents", "has_streams", "library", "met_ms", "now_ms")
 
     def __init__(self) -> None:
         self.now_ms = 0
@@ -410,6 +423,8 @@ class Keyspace:
         """The latest deadline that a look-up found to be over, since this was last set to 0."""
         self.has_streams = False
         """There may be streams, which older nodes cannot read: snapshots say so by their version. It stays when all are gone."""
+        self.has_documents = False
+        """The same of JSON documents and their indexes."""
         self.databases = [Database(self) for _ in range(DATABASES)]
         self.library = Library()
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any, Final
 
+from raftkv.documents.document import TYPE_NAME, Document
 from raftkv.store.parts import pack_parts, unpack_parts
 from raftkv.store.sets import IndexedSet
 from raftkv.store.stream import Stream
@@ -81,6 +82,7 @@ KINDS: Final = (
     Kind("zset", 4, ZSet, digested=_digested_zset, pack=_pack_zset, unpack=_unpack_zset),
     # 5 stands for long strings in digests.
     Kind("stream", 6, Stream, digested=Stream.digested, pack=Stream.pack, unpack=Stream.unpack),
+    Kind(TYPE_NAME, 7, Document, digested=lambda value: [value.pack()], pack=Document.pack, unpack=Document.unpack),
 )  # fmt: skip
 
 _BY_TYPE: Final = {kind.type: kind for kind in KINDS}

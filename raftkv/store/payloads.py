@@ -7,6 +7,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftkv.documents import text
+from raftkv.documents.document import TYPE_NAME, Document
 from raftkv.errors import RaftKVError
 from raftkv.store.rdb import CRC64
 from raftkv.store.rdb_reader import VERSION_MAX, RdbReader, Source
@@ -54,6 +56,8 @@ def loaded(payload: bytes) -> Any:
         found = list(elements)
     except RaftKVError as error:
         raise PayloadError(error.message) from error
+    if kind == TYPE_NAME:
+        return Document.of(text.parse(found[0]))
     if kind == "stream":
         return StreamSteps(found)
     made = _MADE[kind](found) if found else ()

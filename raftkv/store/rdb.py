@@ -1,5 +1,5 @@
 """The keyspace as Redis writes it down: an RDB file of version 9, which Redis 5 and all that came later load; with
-a stream in it, Redis 7.
+a stream in it, Redis 7; with a document, a Redis that has RedisJSON.
 
 Values stand in their plain encodings: strings, and rows of strings. Redis packs them again as it loads them. The reader
 of all encodings is :mod:`raftkv.store.rdb_reader`.
@@ -16,7 +16,8 @@ from typing import Any, Final
 
 import anycrc
 
-from raftkv.store import rdb_streams
+from raftkv.documents.document import TYPE_NAME, Document
+from raftkv.store import rdb_documents, rdb_streams
 from raftkv.store.dump import CHUNK_BYTES, without_references
 from raftkv.store.keyspace import Database, type_name
 from raftkv.store.zset import ZSet
@@ -66,7 +67,13 @@ _FORMS: Final[dict[str, tuple[int, Callable[[Any], list[bytes]]]]] = {
     "hash": (HASH, lambda value: _strings(chain.from_iterable(value.items()), len(value))),
     "zset": (ZSET, _scored),
     "stream": (rdb_streams.STREAM, lambda value: rdb_streams.parts(value, length)),
+    TYPE_NAME: (rdb_documents.MODULE, lambda value: rdb_documents.parts(value, length)),
 }
+
+
+def without_modules(value: Any) -> Any:
+    """What any Redis can hold of a value: of a document, its text as a string."""
+    return value.text() if type(value) is Document else value
 
 
 def payload(value: Any) -> bytes:
@@ -79,12 +86,14 @@ def payload(value: Any) -> bytes:
     return body + int(CRC64.calc(body)).to_bytes(8, "little")
 
 
-def dump(databases: Iterable[Database], facts: dict[str, str], functions: Iterable[bytes] = ()) -> Iterator[bytes]:
+def dump(
+    databases: Iterable[Database], facts: dict[str, str], functions: Iterable[bytes] = (), *, modules: bool = True
+) -> Iterator[bytes]:
     """The file, in chunks of about CHUNK_BYTES or one large value; ``facts`` are what it says of its writer.
 
     Libraries of functions are for Redis 7 and what came later: older ones refuse a file that has some.
 
-    Keys that are due at their database's time are left out.
+    Keys that are due at their database's time are left out. Without ``modules``, documents become strings.
     """
     checksum = 0
     pending: list[bytes] = [b"%s%04d" % (MAGIC, VERSION)]
@@ -92,7 +101,7 @@ def dump(databases: Iterable[Database], facts: dict[str, str], functions: Iterab
         pending += (bytes([AUX]), *_strings((name.encode(), text.encode()), 2)[1:])
     pending += [part for text in functions for part in (bytes([FUNCTION]), *_strings((text,), 1)[1:])]
     size = 0
-    for part in _databases(databases):
+    for part in _databases(databases, modules=modules):
         pending.append(part)
         size += len(part)
         if size >= CHUNK_BYTES:
@@ -104,16 +113,16 @@ def dump(databases: Iterable[Database], facts: dict[str, str], functions: Iterab
     yield chunk + int(CRC64.calc(chunk, checksum)).to_bytes(8, "little")
 
 
-def _databases(databases: Iterable[Database]) -> Iterator[bytes]:
+def _databases(databases: Iterable[Database], *, modules: bool) -> Iterator[bytes]:
     for number, database in enumerate(databases):
         if database.size:
             yield bytes([SELECT]) + length(number)
             yield bytes([RESIZE]) + length(database.size) + length(database.expires_count)
             for slot in database.used_slots():
-                yield _slot(database, slot, database.now_ms)
+                yield _slot(database, slot, database.now_ms, modules=modules)
 
 
-def _slot(database: Database, slot: int, now_ms: int) -> bytes:
+def _slot(database: Database, slot: int, now_ms: int, *, modules: bool) -> bytes:
     """All keys of a slot: in a forked child each look at the slot itself would copy memory."""
     expiries, rows = database.expiries, []
     for key, value in without_references(database.bucket(slot)).items():
@@ -125,6 +134,7 @@ def _slot(database: Database, slot: int, now_ms: int) -> bytes:
         if type(value) is bytes:
             rows += (b"\0", length(len(key)), key, length(len(value)), value)
         else:
-            kind, parts = _FORMS[type_name(value)]
-            rows += (bytes([kind]), length(len(key)), key, *parts(value))
+            written = value if modules else without_modules(value)
+            kind, parts = _FORMS[type_name(written)]
+            rows += (bytes([kind]), length(len(key)), key, *parts(written))
     return b"".join(rows)

@@ -4,7 +4,7 @@ Written after rdb.h, rdb.c and t_stream.c of Redis. We looked for a reader to us
 (rdb-py 0.4) leaves out streams without a word, gives the checksum without comparing it, and reads only whole files by
 name, not what stands before an append-only file.
 
-What raftkv has no type for (modules) is an error, or is told and passed over (:class:`Skipped`).
+What raftkv has no type for (modules other than RedisJSON) is an error, or is told and passed over (:class:`Skipped`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from typing import Any, Final, Protocol
 
 import anycrc
 
-from raftkv.errors import RaftKVError
+from raftkv.documents.document import TYPE_NAME
+from raftkv.documents.text import parse
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.store import rdb_documents
 from raftkv.store.packed import PackedError, Unpack, intset, listpack, lzf, ziplist, zipmap
 from raftkv.store.rebuild import PIECE_BYTES_MAX, PIECE_ELEMENTS_MAX, Piece, element_bytes
 from raftkv.store.stream_files import BEFORE_7, REDIS_7_0, REDIS_7_2, Words
@@ -331,7 +334,7 @@ class RdbReader:
         key = self.string()
         expire_at_ms, self._expire_at_ms = self._expire_at_ms, None
         name = key.decode(errors="backslashreplace")
-        if code == _MODULE2:
+        if code == _MODULE2 and not self._is_document():
             yield self._unsupported("module", f"{name}, of {_module_name(self.length())}")
             self._module_fields()
         elif code == _STRING:
@@ -409,6 +412,21 @@ class RdbReader:
     def _stream(self, *, code: int) -> Iterator[Words]:
         return read_stream(self, code)
 
+    def _is_document(self) -> bool:
+        """Of the module's value that comes next: its number is a length of 64 bits."""
+        return int.from_bytes(self.source.peek(9)[1:], "big") in rdb_documents.READABLE
+
+    def _document(self) -> Iterator[bytes]:
+        if self.length() not in rdb_documents.READABLE or self.length() != rdb_documents.STRING_FIELD:
+            raise self.source.wrong("a value of a module that is no JSON document")
+        text = self.string()
+        self._module_fields()
+        try:
+            parse(text)
+        except CommandError as error:
+            raise self.source.wrong(error.message) from error
+        yield text
+
     # ------------------------------------------------------------ what is passed over
     def _module_fields(self) -> None:
         while (form := self.length()) != 0:
@@ -429,6 +447,7 @@ _ELEMENTS: Final[dict[int, tuple[str, Callable[[RdbReader], Iterator[Any]]]]] = 
     _ZSET: ("zset", RdbReader._zset_old),
     _HASH: ("hash", RdbReader._hash),
     _ZSET2: ("zset", RdbReader._zset),
+    _MODULE2: (TYPE_NAME, RdbReader._document),
     _QUICKLIST: ("list", RdbReader._quicklist),
     _QUICKLIST2: ("list", RdbReader._quicklist2),
     **{code: ("stream", partial(RdbReader._stream, code=code)) for code in (BEFORE_7, REDIS_7_0, REDIS_7_2)},

@@ -6,12 +6,17 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
+from raftkv.documents.document import TYPE_NAME
+from raftkv.documents.indexes import definitions_of
 from raftkv.store.keyspace import Database, type_name
 from raftkv.store.stream_files import remade, with_key
 
 PIECE_ELEMENTS_MAX: Final = 512
 PIECE_BYTES_MAX: Final = 1 << 20
 """A container is made by commands of about so much each; one element may be larger."""
+
+SINGLE: Final = ("string", TYPE_NAME)
+"""Types whose one element is the whole value."""
 
 _ADD: Final = {"list": b"RPUSH", "set": b"SADD", "hash": b"HSET", "zset": b"ZADD"}
 
@@ -22,10 +27,10 @@ class Piece(NamedTuple):
     database: int
     key: bytes
     kind: str
-    """string, list, set, hash, zset, stream: what TYPE answers."""
+    """string, list, set, hash, zset, stream, ReJSON-RL: what TYPE answers."""
     elements: list[Any]
     """string: one, the value. list and set: bytes. hash: (field, value). zset: (member, score). stream: the words of a
-    command without the key."""
+    command without the key. ReJSON-RL: one, the text."""
     expire_at_ms: int | None = None
     first: bool = True
     last: bool = True
@@ -45,10 +50,18 @@ def commands(piece: Piece) -> Iterator[list[bytes]]:
         yield [b"DEL", key]
     if piece.kind == "stream":
         yield from [with_key(words, key) for words in elements]
+    elif piece.kind == TYPE_NAME:
+        yield [b"JSON.SET", key, b"$", elements[0]]
     elif elements:
         yield [_ADD[piece.kind], key, *_words(piece.kind, elements)]
     if piece.last and piece.expire_at_ms is not None:
         yield [b"PEXPIREAT", key, b"%d" % piece.expire_at_ms]
+
+
+def index_commands(database: Database) -> list[list[bytes]]:
+    """What makes the indexes over its documents."""
+    found = definitions_of(database.collections)
+    return [[b"JSON.INDEX", b"ADD", name, path, b"PREFIX", prefix] for name, prefix, path in found]
 
 
 def _words(kind: str, elements: Sequence[Any]) -> Sequence[bytes]:
@@ -70,6 +83,8 @@ def elements_of(value: Any) -> list[Any]:
     kind = type_name(value)
     if kind == "string":
         return [value]
+    if kind == TYPE_NAME:
+        return [value.text()]
     if kind == "zset":
         return list(value.scores.items())
     if kind == "stream":

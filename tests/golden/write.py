@@ -70,6 +70,7 @@ from raftkv.offline.snapshot import as_json
 from raftkv.offline.state import load_snapshot
 from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.server.access import files
+from raftkv.store.rebuild import index_commands
 
 HERE = Path(__file__).parent
 STAMP_MS = 1_700_000_000_000
@@ -102,6 +103,10 @@ def entries() -> list[bytes]:
 STREAM = (
     "XADD stream 5-1 f v g 7", "XADD stream 5-2 f w g 8", "XADD stream 6-0 other field", "XDEL stream 5-2", "XGROUP CREATE stream group 0",
     "XREADGROUP GROUP group reader COUNT 1 STREAMS stream >", "XGROUP CREATE empty group $ MKSTREAM",
+)  # fmt: skip
+DOCUMENTS = (
+    'JSON.SET users:1 $ {"name":"Zoë","age":36,"tags":["a",1.5e300,null,true]}', "JSON.INDEX ADD users $.age",
+    f'JSON.SET users:2 $ {{"age":7,"long":"{"x" * 1024}"}}', "JSON.DEL users:2 $.long", "JSON.INDEX ADD all tags[*] PREFIX u",
 )  # fmt: skip
 LIBRARY = b"#!lua name=lib\nredis.register_function('answer', function() return 42 end)"
 SCRIPTS = ([b"SCRIPT", b"LOAD", b"return 1"], [b"EVAL", b"return 2", b"0"], [b"FUNCTION", b"LOAD", LIBRARY])
@@ -264,6 +269,7 @@ def read_snapshot(path: Path) -> Any:
     scripts, functions = machine.keyspace.library.state()
     found = {
         "eventual": list(machine.eventual), "waiting": waiting, "users": _users(machine.users.roster),
+        "indexes": [b" ".join(words).decode() for words in index_commands(machine.keyspace[0])],
         "scripts": [[name.decode(), text.decode(), passes] for name, text, passes in scripts],
         "functions": [[name.decode(), text.decode()] for name, text in functions],
     }  # fmt: skip
@@ -363,8 +369,12 @@ def current() -> Iterator[tuple[str, Any]]:
         name = f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{version}"
         yield name, lambda path, more=more: write_snapshot(path, *more)
     yield (
-        f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-{raftkv.store.dump.VERSION}",
+        f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-2",
         lambda path: write_snapshot(path, together(*(row.encode().split() for row in STREAM))),
+    )
+    yield (
+        f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-{raftkv.store.dump.VERSION}",
+        lambda path: write_snapshot(path, room, together(*(row.encode().split() for row in DOCUMENTS))),
     )
     kinds = ("1", "1-log", "1-moving", "1-without-disk", str(persistence.directory.FORMAT_VERSION), "2-aside")
     for kind in kinds:

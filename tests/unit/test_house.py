@@ -33,9 +33,10 @@ MAY_IMPORT: Final[dict[str, frozenset[str]]] = {
     "raftkv.forked": frozenset(),
     "raftkv.fast": frozenset(),
     "raftkv.protocol": frozenset({"errors", "fast", "steps"}),
-    "raftkv.store": frozenset({"errors", "fast", "protocol", "steps"}),
+    "raftkv.documents": frozenset({"errors"}),
+    "raftkv.store": frozenset({"errors", "fast", "protocol", "steps", "documents"}),
     "raftkv.scripting": frozenset({"errors", "protocol"}),
-    "raftkv.commands": frozenset({"errors", "protocol", "store", "steps", "scripting"}),
+    "raftkv.commands": frozenset({"errors", "protocol", "store", "steps", "scripting", "documents"}),
     "raftkv.access": frozenset({"errors", "fast", "protocol", "commands"}),
     "raftkv.machine": frozenset({"access", "errors", "fast", "protocol", "store", "commands"}),
     "raftkv.eventual": frozenset({"errors", "fast", "protocol", "store", "commands", "machine"}),
@@ -161,11 +162,12 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
     "chaos": ("chaos", "raftkv.cli", "tests", "benchmarks"),
     "tests": ("tests",),
     "benchmarks": ("benchmarks", "tests"),
+    "jsonpath": ("raftkv.documents.syntax", "tests"),
     "pickle": (),
 }
 """Module to the only places that may import it."""
 
-PURE: Final = ("raftkv.protocol", "raftkv.store", "raftkv.commands", "raftkv.machine")
+PURE: Final = ("raftkv.protocol", "raftkv.documents", "raftkv.store", "raftkv.commands", "raftkv.machine")
 IMPURE_MODULES: Final = frozenset(
     {"time", "datetime", "secrets", "uuid", "os", "socket", "subprocess", "threading", "select", "selectors"}
 )

@@ -2,6 +2,7 @@
 
 from raftkv.client.commands.bitmaps import BitmapCommands
 from raftkv.client.commands.caller import Caller, T
+from raftkv.client.commands.documents import DocumentCommands
 from raftkv.client.commands.geo import GeoCommands
 from raftkv.client.commands.hashes import HashCommands
 from raftkv.client.commands.hyperloglogs import HyperLogLogCommands
@@ -21,6 +22,7 @@ class Commands(
     BitmapCommands[T],
     HyperLogLogCommands[T],
     GeoCommands[T],
+    DocumentCommands[T],
     KeyCommands[T],
     ListCommands[T],
     SetCommands[T],

@@ -20,6 +20,7 @@ _GROUPS: Final = {
     "sorted-set": "Sorted sets",
     "geo": "Places",
     "stream": "Streams",
+    "json": "JSON documents",
     "generic": "Keys",
     "transactions": "Transactions",
     "scripting": "Scripts",

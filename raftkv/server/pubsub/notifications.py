@@ -8,8 +8,8 @@ from raftkv.machine.events import EXPIRED, Events
 from raftkv.machine.machine import StateMachine
 from raftkv.server.pubsub.service import PubSub
 
-_ALL: Final = frozenset("g$lshzt") | {EXPIRED}
-"""What ``e``, ``n``, ``m`` and ``d`` ask for does not happen here, or is not told."""
+_ALL: Final = frozenset("g$lshztd") | {EXPIRED}
+"""What ``e``, ``n`` and ``m`` ask for does not happen here, or is not told."""
 
 
 class Notifications:

@@ -36,13 +36,16 @@ STUCK_S: Final = 60.0
 class Follower:
     """``keyspace`` is asked for each time: a snapshot that was received takes its place."""
 
-    def __init__(self, client: Client, keyspace: Callable[[], Keyspace], monotonic: Callable[[], float]) -> None:
+    def __init__(
+        self, client: Client, keyspace: Callable[[], Keyspace], monotonic: Callable[[], float], *, modules: bool
+    ) -> None:
         self.client = client
         self.online = False
         """It has the whole copy."""
         self.offset = 0
         """Bytes sent since then."""
         self._keyspace = keyspace
+        self._modules = modules
         self._monotonic = monotonic
         self._changed: list[dict[bytes, None]] = [{} for _ in range(DATABASES)]
         self._under_way: Iterator[tuple[int, bytes]] = iter(())
@@ -117,5 +120,7 @@ class Follower:
         value = database.raw(key)
         if value is None:
             return encode_command([b"DEL", key])
+        if not self._modules:
+            value = rdb.without_modules(value)
         deadline = b"%d" % database.expiries.get(key, 0)
         return encode_command([b"RESTORE", key, deadline, rdb.payload(value), b"REPLACE", b"ABSTTL"])

@@ -36,12 +36,14 @@ class Replicas:
 
     def __init__(
         self, run_id: str, replicator: Replicator, machine: StateMachine, clock: Clock, log: Logger,
-        eventual: Callable[[], Mapping[int, Database]],
+        eventual: Callable[[], Mapping[int, Database]], json_as: str,
     ) -> None:  # fmt: skip
         """``eventual``: databases that the machine does not hold. They are in a copy for whoever wants that alone: their
         changes are told to nobody who follows.
         """
         self._eventual = eventual
+        self._modules = json_as == "module"
+        """Whoever follows has RedisJSON; it does not say so itself. A copy alone always keeps documents what they are."""
         self._run_id = run_id
         self._replicator = replicator
         self._machine = machine
@@ -80,7 +82,7 @@ class Replicas:
         client.blocked = True
         try:
             await self._caught_up()
-            follower = Follower(client, lambda: self._machine.keyspace, self._clock.monotonic)
+            follower = Follower(client, lambda: self._machine.keyspace, self._clock.monotonic, modules=self._modules)
             await self._copy(follower, announced=announced)
         except ConnectionError:
             client.close()
@@ -141,7 +143,14 @@ class Replicas:
         facts = {"raftkv-ver": __version__, "redis-bits": "64", "ctime": str(self._clock.wall_ms() // 1000)}
         others = self._eventual() if wishes.rdb_only else {}
         # A Redis that follows gets them as commands, which one before version 7 passes over.
-        read = partial(self._machine.rdb, facts, empty=wishes.empty, functions=wishes.rdb_only, others=others)
+        read = partial(
+            self._machine.rdb,
+            facts,
+            empty=wishes.empty,
+            functions=wishes.rdb_only,
+            others=others,
+            modules=wishes.rdb_only or self._modules,
+        )
         with os.fdopen(pipe, "wb", 0) as file:
             if sized:
                 file.write(sum(map(len, read())).to_bytes(SIZE_BYTES, "big"))

@@ -1,0 +1,247 @@
+# mypy: disable-error-code="no-any-return"
+# Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
+"""JSON documents: redis-py's ``json()``, and the plainer calls of DiskDB and Volt."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from operator import itemgetter
+from typing import Any, Self
+
+from raftkv.client.commands.caller import Caller, T, flags, option
+from raftkv.client.words import Word, decoded, done, report
+from raftkv.errors import CommandError
+
+
+def _is_legacy(path: str) -> bool:
+    return path[:2] not in ("$", "$.", "$[")
+
+
+def _with_text_names(value: Any) -> Any:
+    return {decoded(name): one for name, one in value.items()}
+
+
+class Json:
+    """The JSON commands, with Python's values in place of JSON text and with redis-py's arguments.
+
+    A path with ``$`` gives a list of all that it finds, any other one value. Each method returns what its client's do:
+    the result, an awaitable of it, or the pipeline.
+    """
+
+    def __init__(self, client: Any, encoder: json.JSONEncoder | None, decoder: json.JSONDecoder | None) -> None:
+        self._client = client
+        self._encoder = encoder or json.JSONEncoder(allow_nan=False)
+        self._decoder = decoder or json.JSONDecoder()
+
+    def _call(self, name: str, *words: Word, shape: Any = None) -> Any:
+        return self._client._call(f"JSON.{name}", *words, shape=shape)
+
+    def _text(self, value: Any) -> str:
+        try:
+            return self._encoder.encode(value)
+        except (TypeError, ValueError) as error:
+            raise CommandError(f"{error}: convert the value first, or give json() an encoder") from error
+
+    def _value(self, reply: Any) -> Any:
+        if isinstance(reply, list):
+            return [self._value(one) for one in reply]
+        return self._decoder.decode(decoded(reply)) if isinstance(reply, bytes | str) else reply
+
+    def pipeline(self, transaction: bool = True) -> JsonPipeline:
+        """These commands, sent together by ``execute()``."""
+        return JsonPipeline(self._client.pipeline(transaction=transaction), self._encoder, self._decoder)
+
+    # ------------------------------------------------------------ values of any type
+    def set(
+        self, name: Word, path: str, obj: Any, nx: bool = False, xx: bool = False, decode_keys: bool = False
+    ) -> Any:
+        """Store a value; True, or None if nothing was set."""
+        text = self._text(_with_text_names(obj) if decode_keys else obj)
+        return self._call("SET", name, str(path), text, *flags(nx=nx, xx=xx), shape=lambda reply: reply and True)
+
+    def mset(self, triplets: Iterable[tuple[Word, str, Any]]) -> Any:
+        """Set each (key, path, value): all or none."""
+        words = [word for name, path, obj in triplets for word in (name, str(path), self._text(obj))]
+        return self._call("MSET", *words, shape=done)
+
+    def merge(self, name: Word, path: str, obj: Any, decode_keys: bool = False) -> Any:
+        """Merge a dict into an object; None removes a member."""
+        text = self._text(_with_text_names(obj) if decode_keys else obj)
+        return self._call("MERGE", name, str(path), text, shape=lambda reply: reply and True)
+
+    def get(self, name: Word, *paths: str, no_escape: bool = False) -> Any:
+        """The document, or what a path finds, or a dict by path; None if there is no such key."""
+        return self._call("GET", name, *flags(noescape=no_escape), *map(str, paths), shape=self._value)
+
+    def mget(self, keys: Iterable[Word], path: str) -> Any:
+        """What a path finds in each document."""
+        return self._call("MGET", *keys, str(path), shape=self._value)
+
+    def delete(self, key: Word, path: str = ".") -> Any:
+        """Remove values; how many."""
+        return self._call("DEL", key, str(path))
+
+    forget = delete
+
+    def clear(self, name: Word, path: str = ".") -> Any:
+        """Empty arrays and objects, and set numbers to 0; how many."""
+        return self._call("CLEAR", name, str(path))
+
+    def type(self, name: Word, path: str = ".") -> Any:
+        """object, array, string, integer, number, boolean or null."""
+        return self._call("TYPE", name, str(path), shape=itemgetter(0))
+
+    def resp(self, name: Word, path: str = ".") -> Any:
+        """Values as nested lists."""
+        return self._call("RESP", name, str(path))
+
+    def debug(self, subcommand: str, key: Word | None = None, path: str = ".") -> Any:
+        """``debug("MEMORY", key)``: about how many bytes it takes."""
+        return self._call("DEBUG", subcommand, *(() if key is None else (key, str(path))))
+
+    # ------------------------------------------------------------ numbers, booleans, strings, objects
+    def _calculate(self, command: str, name: Word, path: str, number: float) -> Any:
+        shape = itemgetter(0) if _is_legacy(path) else None
+        return self._call(command, name, path, self._text(number), shape=shape)
+
+    def numincrby(self, name: Word, path: str, number: float) -> Any:
+        """Add to numbers; what they are then."""
+        return self._calculate("NUMINCRBY", name, str(path), number)
+
+    def nummultby(self, name: Word, path: str, number: float) -> Any:
+        """Multiply numbers; what they are then."""
+        return self._calculate("NUMMULTBY", name, str(path), number)
+
+    def toggle(self, name: Word, path: str = ".") -> Any:
+        """Negate booleans; what they are then."""
+        return self._call("TOGGLE", name, str(path), shape=self._value)
+
+    def strappend(self, name: Word, value: str, path: str = ".") -> Any:
+        """Append to strings; their lengths."""
+        return self._call("STRAPPEND", name, str(path), self._text(value))
+
+    def strlen(self, name: Word, path: str | None = None) -> Any:
+        """The lengths of strings, in bytes."""
+        return self._call("STRLEN", name, str(path or "."))
+
+    def objkeys(self, name: Word, path: str = ".") -> Any:
+        """The names in objects, as text."""
+        return self._call("OBJKEYS", name, str(path), shape=decoded)
+
+    def objlen(self, name: Word, path: str = ".") -> Any:
+        """How many members objects have."""
+        return self._call("OBJLEN", name, str(path))
+
+    # ------------------------------------------------------------ arrays
+    def arrappend(self, name: Word, path: str = ".", *values: Any) -> Any:
+        """Append to arrays; their lengths."""
+        return self._call("ARRAPPEND", name, str(path), *map(self._text, values))
+
+    def arrinsert(self, name: Word, path: str, index: int, *values: Any) -> Any:
+        """Insert before a position; the lengths."""
+        return self._call("ARRINSERT", name, str(path), index, *map(self._text, values))
+
+    def arrindex(self, name: Word, path: str, scalar: Any, start: int | None = None, stop: int | None = None) -> Any:
+        """Where a value first stands, or -1."""
+        return self._call("ARRINDEX", name, str(path), self._text(scalar), start or 0, stop or 0)
+
+    def arrlen(self, name: Word, path: str = ".") -> Any:
+        """The lengths of arrays."""
+        return self._call("ARRLEN", name, str(path))
+
+    def arrpop(self, name: Word, path: str = ".", index: int = -1) -> Any:
+        """Take an element out."""
+        return self._call("ARRPOP", name, str(path), index, shape=self._value)
+
+    def arrtrim(self, name: Word, path: str, start: int, stop: int) -> Any:
+        """Keep the elements from ``start`` to ``stop``, both included; the lengths."""
+        return self._call("ARRTRIM", name, str(path), start, stop)
+
+    # ------------------------------------------------------------ indexes and queries
+    def index_add(self, collection: Word, path: str, *, prefix: Word | None = None) -> Any:
+        """Index a path in the documents at ``collection:...``, or at ``prefix...``; whether the index is new."""
+        return self._call("INDEX", "ADD", collection, path, *option("PREFIX", prefix), shape=bool)
+
+    def index_del(self, collection: Word, path: str | None = None) -> Any:
+        """Remove one index of a collection, or all; how many."""
+        return self._call("INDEX", "DEL", collection, *(() if path is None else (path,)))
+
+    def index_list(self, collection: Word | None = None) -> Any:
+        """A dict for each index."""
+        words = () if collection is None else (collection,)
+        return self._call("INDEX", "LIST", *words, shape=lambda reply: list(map(report, reply)))
+
+    def find(
+        self,
+        collection: Word,
+        query: str,
+        *,
+        limit: int | None = None,
+        after: Word | None = None,
+        path: str | None = None,
+    ) -> Any:
+        """A dict, in the order of the keys, of the documents for which ``query`` holds, or of what ``path`` finds in them."""
+        words = [*option("LIMIT", limit), *option("AFTER", after), *option("RETURN", path)]
+        return self._call(
+            "FIND", collection, query, *words, shape=lambda rows: {key: self._value(one) for key, one in rows}
+        )
+
+    def count(self, collection: Word, query: str) -> Any:
+        """For how many documents ``query`` holds."""
+        return self._call("FIND", collection, query, "COUNT")
+
+    def explain(self, collection: Word, query: str, *, limit: int | None = None) -> Any:
+        """Run a query; which indexes it used, and how many documents it examined and found."""
+        return self._call("FIND", collection, query, *option("LIMIT", limit), "EXPLAIN", shape=report)
+
+
+class JsonPipeline(Json):
+    """Queues JSON commands. To mix them with others, use ``client.pipeline().json()``."""
+
+    def _call(self, name: str, *words: Word, shape: Any = None) -> Self:
+        super()._call(name, *words, shape=shape)
+        return self
+
+    def execute(self, *, raise_on_error: bool = True) -> Any:
+        """Send what is queued; one result a command."""
+        return self._client.execute(raise_on_error=raise_on_error)
+
+
+class HasJson:
+    """What is the same in every kind of client, because it sends nothing."""
+
+    def json(self, encoder: json.JSONEncoder | None = None, decoder: json.JSONDecoder | None = None) -> Json:
+        """The JSON commands: ``db.json().set("user:1", "$", {"name": "Ada"})``."""
+        return Json(self, encoder, decoder)
+
+
+class DocumentCommands(HasJson, Caller[T]):
+    """Whole values, without the lists around them that JSONPath answers."""
+
+    def json_set(self, key: Word, path: str, value: Any) -> bool:
+        """Store a document (at ``$``) or a value in it; whether there was a place for it."""
+        return self._call("JSON.SET", key, path, self.json()._text(value), shape=done)
+
+    def json_get(self, key: Word, path: str = "$") -> Any:
+        """The value at ``path``: None if there is none, a list if it finds several."""
+
+        def shape(reply: Any) -> Any:
+            found = self.json()._value(reply)
+            if _is_legacy(path):
+                return found
+            return None if not found else found[0] if len(found) == 1 else found
+
+        return self._call("JSON.GET", key, path, shape=shape)
+
+    def json_del(self, key: Word, path: str = "$") -> int:
+        """Remove values, or the document; how many."""
+        return self._call("JSON.DEL", key, path)
+
+    def set_json(self, key: Word, value: Any) -> bool:
+        """Store a document."""
+        return self.json_set(key, "$", value)
+
+    def get_json(self, key: Word) -> Any:
+        """A document; None if there is none."""
+        return self.json_get(key)

@@ -1,0 +1,184 @@
+"""Changing the numbers, strings, booleans and arrays in JSON documents.
+
+Each command answers for every place that its path finds, with nil where a value is of another type. For a legacy path it
+changes them all, too, and answers for the last. https://redis.io/docs/latest/commands/?group=json
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeAlias
+
+from raftkv.commands.args import parse_int
+from raftkv.commands.json_args import Opened, admit, no_path, optional_path, replacing, written, wrong_value
+from raftkv.commands.json_reads import as_number
+from raftkv.commands.registry import Argv, Context, command
+from raftkv.documents import text
+from raftkv.documents.document import Edit
+from raftkv.documents.paths import Path, path_of
+from raftkv.documents.walk import NUMBERS, Place
+from raftkv.documents.work import Work
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import ByProtocol, Reply
+
+Planned: TypeAlias = tuple[Reply, list[Edit]]
+
+_OR_ELSE: Final[dict[type, str]] = {
+    int: "does not contains a number", str: "not a string", bool: "not a bool", list: "not an array",
+}  # fmt: skip
+"""In RedisJSON's words."""
+
+
+def _change(
+    ctx: Context, key: bytes, path: Path, kinds: tuple[type, ...], plan: Callable[[Place, Work], Planned],
+    adds: Sequence[bytes] = (),
+) -> Reply:  # fmt: skip
+    """Plan for each value of these ``kinds``, then apply it all. ``adds``: the texts that go into each."""
+    opened, work = Opened(ctx, key), Work()
+    places = path.find(opened.box, work)
+    fitting = {one.identity: one for one in places if type(one.value) in kinds}
+    if path.legacy and not fitting:
+        raise no_path(path, _OR_ELSE[kinds[0]])
+    admit(adds, [one.depth + (type(one.value) is list) for one in fitting.values()], work)
+    replies, edits = {}, []
+    for identity, place in fitting.items():
+        replies[identity], more = plan(place, work)
+        edits += more
+    opened.apply(edits)
+    return replies.popitem()[1] if path.legacy else [replies.get(one.identity) for one in places]
+
+
+# ------------------------------------------------------------------ numbers, strings, booleans
+def _calculate(ctx: Context, argv: Argv, operation: Callable[[Any, Any], Any]) -> Reply:
+    path, operand = path_of(argv[2]), text.parse(argv[3])
+    if type(operand) not in NUMBERS:
+        raise CommandError("bad input number")
+
+    def plan(place: Place, _work: Work) -> Planned:
+        result = operation(place.value, operand)
+        if not math.isfinite(result):
+            raise CommandError("result is not a number")
+        if type(result) is int and result not in text.INTEGERS:
+            raise CommandError(
+                "numeric overflow: integers have 64 bits; a number with a fraction, as 1.0, gives a double"
+            )
+        return result, [replacing(place, result)]
+
+    found = _change(ctx, argv[1], path, NUMBERS, plan)
+    return ByProtocol(text.write(found), list(map(as_number, [found] if path.legacy else found)))
+
+
+@command(
+    "JSON.NUMINCRBY", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key path value",
+    summary="Add to numbers; what they are then.",
+)  # fmt: skip
+def json_numincrby(ctx: Context, argv: Argv) -> Reply:
+    return _calculate(ctx, argv, operator.add)
+
+
+@command(
+    "JSON.NUMMULTBY", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key path value",
+    summary="Multiply numbers; what they are then.",
+)  # fmt: skip
+def json_nummultby(ctx: Context, argv: Argv) -> Reply:
+    return _calculate(ctx, argv, operator.mul)
+
+
+@command(
+    "JSON.STRAPPEND", arity=-3, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0",
+    syntax="key [path] value", complexity="O(N) for N bytes",
+    summary="Append a JSON string, in its quotes, to strings; their lengths in bytes.",
+)  # fmt: skip
+def json_strappend(ctx: Context, argv: Argv) -> Reply:
+    path, tail = optional_path(argv[:-1]), text.parse(argv[-1])
+    if type(tail) is not str:
+        raise wrong_value("string", tail)
+
+    def plan(place: Place, _work: Work) -> Planned:
+        longer = place.value + tail
+        return len(longer.encode()), [replacing(place, longer)]
+
+    return _change(ctx, argv[1], path, (str,), plan, argv[-1:])
+
+
+@command(
+    "JSON.TOGGLE", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    summary="Turn true into false and false into true; what they are then.",
+)  # fmt: skip
+def json_toggle(ctx: Context, argv: Argv) -> Reply:
+    path = optional_path(argv)
+
+    def plan(place: Place, _work: Work) -> Planned:
+        other = not place.value
+        return text.write(other) if path.legacy else int(other), [replacing(place, other)]
+
+    return _change(ctx, argv[1], path, (bool,), plan)
+
+
+# ------------------------------------------------------------------ arrays
+def _splice(place: Place, start: int, stop: int, values: Sequence[Any] = ()) -> list[Edit]:
+    return [Edit(place.value, slice(start, stop), values, place.depth + 1)] if values or start < stop else []
+
+
+def _insert(ctx: Context, argv: Argv, index: int | None, texts: list[bytes]) -> Reply:
+    values = list(map(text.parse, texts))
+
+    def plan(place: Place, _work: Work) -> Planned:
+        size = len(place.value)
+        at = size if index is None else index
+        if not -size <= at <= size:
+            raise CommandError("index out of bounds")
+        return size + len(values), _splice(place, at, at, values)
+
+    return _change(ctx, argv[1], path_of(argv[2]), (list,), plan, texts)
+
+
+@command(
+    "JSON.ARRAPPEND", arity=-4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0",
+    syntax="key path value [value ...]", complexity="O(N) for N new values", summary="Append to arrays; their lengths.",
+)  # fmt: skip
+def json_arrappend(ctx: Context, argv: Argv) -> Reply:
+    return _insert(ctx, argv, None, argv[3:])
+
+
+@command(
+    "JSON.ARRINSERT", arity=-5, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0",
+    syntax="key path index value [value ...]", complexity="O(N) for N elements",
+    summary="Insert into arrays before a position; their lengths.",
+)  # fmt: skip
+def json_arrinsert(ctx: Context, argv: Argv) -> Reply:
+    return _insert(ctx, argv, parse_int(argv[3]), argv[4:])
+
+
+@command(
+    "JSON.ARRPOP", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path [index]]",
+    complexity="O(N) for N elements behind it", summary="Take the last element of arrays, or that nearest to a position.",
+)  # fmt: skip
+def json_arrpop(ctx: Context, argv: Argv) -> Reply:
+    path, index = optional_path(argv, more=1), parse_int(argv[3]) if len(argv) > 3 else -1
+
+    def plan(place: Place, work: Work) -> Planned:
+        size = len(place.value)
+        if not size:
+            return None, []
+        at = max(0, size + index) if index < 0 else min(index, size - 1)
+        return written(place.value[at], work), _splice(place, at, at + 1)
+
+    return _change(ctx, argv[1], path, (list,), plan)
+
+
+@command(
+    "JSON.ARRTRIM", arity=5, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key path start stop",
+    complexity="O(N) for N elements", summary="Keep only the elements from start to stop, both included; the lengths.",
+)  # fmt: skip
+def json_arrtrim(ctx: Context, argv: Argv) -> Reply:
+    start, stop = parse_int(argv[3]), parse_int(argv[4])
+
+    def plan(place: Place, _work: Work) -> Planned:
+        size = len(place.value)
+        kept = range(size)[start : (max(0, size + stop) if stop < 0 else stop) + 1] or range(0)
+        return len(kept), _splice(place, kept.stop, size) + _splice(place, 0, kept.start)
+
+    return _change(ctx, argv[1], path_of(argv[2]), (list,), plan)

@@ -1,0 +1,148 @@
+"""Indexes over JSON documents, and queries. These commands name no keys, and may show any of the database."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftkv.commands.args import INT64_MAX, parse_int, shown, syntax_error
+from raftkv.commands.json_reads import text_at
+from raftkv.commands.registry import Argv, Context, command
+from raftkv.documents.indexes import Collections, Definition
+from raftkv.documents.paths import Path, condition_of, path_of
+from raftkv.documents.plans import candidates, plan
+from raftkv.documents.walk import Walk
+from raftkv.documents.work import BYTES_A_STEP, Work
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import Reply
+
+
+def _collections(ctx: Context) -> Collections:
+    ctx.db.get(b"")  # raises if its keys are elsewhere
+    return ctx.db.collections or Collections()
+
+
+@command(
+    "JSON.INDEX ADD", arity=-4, flags="write denyoom", group="json", since="raftkv 0.1.0",
+    syntax="collection path [PREFIX prefix]", complexity="O(N log N) for N keys of the database",
+    summary="Index a path in the documents whose keys begin with the collection's name and a colon, or with prefix; 1 if new.",
+)  # fmt: skip
+def json_index_add(ctx: Context, argv: Argv) -> Reply:
+    if len(argv) > 4 and (len(argv) != 6 or argv[4].upper() != b"PREFIX"):
+        raise syntax_error()
+    collections, name = _collections(ctx), argv[2]
+    known = collections.by_name.get(name)
+    prefix = argv[5] if len(argv) > 4 else name + b":" if known is None else known.prefix
+    added = collections.add(Definition(name, prefix, argv[3]), ctx.db.items())
+    ctx.db.collections, ctx.keyspace.has_documents = collections, True
+    return int(added)
+
+
+@command(
+    "JSON.INDEX DEL", arity=-3, flags="write", group="json", since="raftkv 0.1.0", syntax="collection [path]",
+    complexity="O(N) for N entries", summary="Remove one index of a collection, or all; how many. The documents stay.",
+)  # fmt: skip
+def json_index_del(ctx: Context, argv: Argv) -> Reply:
+    if len(argv) > 4:
+        raise syntax_error()
+    collections = _collections(ctx)
+    removed = collections.remove(argv[2], path_of(argv[3]) if len(argv) > 3 else None)
+    if not collections.by_name:
+        ctx.db.collections = None
+    return removed
+
+
+@command(
+    "JSON.INDEX LIST", arity=-2, flags="readonly", group="json", since="raftkv 0.1.0", syntax="[collection]",
+    complexity="O(N) for N indexes", summary="The indexes of the database or of a collection, and how large they are.",
+)  # fmt: skip
+def json_index_list(ctx: Context, argv: Argv) -> Reply:
+    if len(argv) > 3:
+        raise syntax_error()
+    return [
+        {
+            b"collection": name, b"prefix": one.prefix, b"path": index.path.text.encode(),
+            b"documents": len(index.by_key), b"entries": len(index.entries), b"memory": index.memory,
+        }
+        for name, one in _collections(ctx).by_name.items() if argv[2:] in ([], [name])
+        for index in one.indexes
+    ]  # fmt: skip
+
+
+@command(
+    "JSON.INDEX HELP", arity=2, flags="", group="json", since="raftkv 0.1.0",
+    summary="What the sub-commands of JSON.INDEX are.",
+)  # fmt: skip
+def json_index_help(_ctx: Context, _argv: Argv) -> Reply:
+    return [
+        "JSON.INDEX <subcommand> [<arg> ...]. Subcommands are:",
+        "ADD <collection> <path> [PREFIX <prefix>]",
+        "    Index a path in the documents whose keys begin with '<collection>:', or with the prefix.",
+        "DEL <collection> [<path>]",
+        "    Remove one index of a collection, or all.",
+        "LIST [<collection>]",
+        "    The indexes, and how large they are.",
+        "HELP",
+        "    Prints this help.",
+    ]
+
+
+@dataclass(slots=True)
+class _Wishes:
+    path: Path
+    limit: int = INT64_MAX
+    after: bytes | None = None
+    form: bytes = b""
+
+
+def _parse_find(options: Argv) -> _Wishes:
+    wishes, words = _Wishes(path_of(b".")), iter(options)
+    for word in words:
+        name = word.upper()
+        if name in (b"NOCONTENT", b"COUNT", b"EXPLAIN") and not wishes.form:
+            wishes.form = name
+        elif (value := next(words, None)) is None:
+            raise syntax_error()
+        elif name == b"LIMIT":
+            wishes.limit = parse_int(value, "LIMIT must be a whole number above 0", low=1)
+        elif name == b"AFTER":
+            wishes.after = value
+        elif name == b"RETURN" and not wishes.form:
+            wishes.form, wishes.path = name, path_of(value)
+        else:
+            raise syntax_error()
+    return wishes
+
+
+@command(
+    "JSON.FIND", arity=-3, flags="readonly", group="json", since="raftkv 0.1.0",
+    syntax="collection query [LIMIT count] [AFTER last] [RETURN path | NOCONTENT | COUNT | EXPLAIN]",
+    complexity="O(log N + M) for M entries of an index, else O(N) for N documents",
+    summary="The keys and documents of a collection for which a condition holds, in the order of their keys.",
+)  # fmt: skip
+def json_find(ctx: Context, argv: Argv) -> Reply:
+    test, wishes, work = condition_of(argv[2]), _parse_find(argv[3:]), Work()
+    collection = _collections(ctx).by_name.get(argv[1])
+    if collection is None:
+        raise CommandError(f"no collection '{shown(argv[1])}' in this database; JSON.INDEX ADD makes one")
+    ranges = plan(collection, test)
+    found, examined = {}, 0
+    for key in candidates(collection, ranges, wishes.after, wishes.limit, work):
+        document = ctx.db.get(key)
+        if document is None:  # it has expired, and is not removed yet
+            work.spend(1)
+            continue
+        work.spend(2 + document.parsed_bytes // BYTES_A_STEP)
+        examined += 1
+        walk = Walk(document.open(), work)
+        if walk.holds(test, walk.root):
+            found[key] = document
+            if len(found) == wishes.limit:
+                break
+    if wishes.form == b"EXPLAIN":
+        used = sorted({one.of.path.text.encode() for one in ranges or ()})
+        return {b"indexes": used, b"documents": len(collection.keys), b"examined": examined, b"found": len(found)}
+    if wishes.form == b"COUNT":
+        return len(found)
+    if wishes.form == b"NOCONTENT":
+        return list(found)
+    return [[key, text_at(document, wishes.path, work)] for key, document in found.items()]

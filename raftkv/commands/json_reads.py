@@ -1,0 +1,260 @@
+"""Reading JSON documents. What a missing key or path answers differs from command to command, as it does in RedisJSON.
+
+https://redis.io/docs/latest/commands/?group=json
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftkv.commands.args import INT64_MAX, parse_int, syntax_error
+from raftkv.commands.json_args import no_key, no_path, optional_path, written, wrong_value
+from raftkv.commands.registry import Argv, Context, command
+from raftkv.documents import text
+from raftkv.documents.document import Document
+from raftkv.documents.paths import Path, path_of, paths_of
+from raftkv.documents.walk import equal
+from raftkv.documents.work import BYTES_A_STEP, Work
+from raftkv.protocol.replies import ByProtocol, Reply
+
+_LAYOUT: Final = {b"INDENT": "indent", b"NEWLINE": "newline", b"SPACE": "space"}
+
+
+def _values(ctx: Context, key: bytes, path: Path, work: Work) -> list[Any] | None:
+    """What the path finds, of a legacy path the first only; None if there is no such key."""
+    document = ctx.db.typed(key, Document)
+    if document is None:
+        return None
+    places = path.find(document.open(), work)
+    return [one.value for one in (places[:1] if path.legacy else places)]
+
+
+def _shaped(path: Path, replies: list[Reply], or_else: str = "") -> Reply:
+    if not path.legacy:
+        return replies
+    if not replies or (or_else and replies[0] is None):
+        raise no_path(path, or_else)
+    return replies[0]
+
+
+def _expect(path: Path, values: list[Any], kind: type) -> None:
+    if path.legacy and values and type(values[0]) is not kind:
+        raise wrong_value(text.TYPE_NAMES[kind], values[0])
+
+
+def _utf8(string: str, work: Work) -> bytes:
+    work.spend(1 + len(string) // (4 * BYTES_A_STEP))
+    return string.encode()
+
+
+# ------------------------------------------------------------------ as text
+def text_at(document: Document, path: Path, work: Work) -> bytes | None:
+    """What JSON.GET answers for one path; None if a legacy one finds nothing."""
+    if not path.segments:
+        work.spend(1)
+        whole = document.text()
+        work.left -= len(whole) // BYTES_A_STEP  # paid by whatever comes next: one document can be read, however large
+        return whole if path.legacy else b"[%b]" % whole
+    work.spend(document.parsed_bytes // BYTES_A_STEP)
+    places = path.find(document.open(), work)
+    if path.legacy:
+        return written(places[0].value, work) if places else None
+    return b"[%b]" % b",".join([written(one.value, work) for one in places])
+
+
+def _parse_get(argv: Argv) -> tuple[dict[str, bytes], list[bytes]]:
+    """(layout, paths)."""
+    layout, paths, words = {}, [], iter(argv[2:])
+    for word in words:
+        name = word.upper()
+        if name in _LAYOUT:
+            value = next(words, None)
+            if value is None:
+                raise syntax_error()
+            layout[_LAYOUT[name]] = value
+        elif name != b"NOESCAPE":  # of RedisJSON 1: nothing is escaped that need not be
+            paths.append(word)
+    return layout, paths or [b"."]
+
+
+@command(
+    "JSON.GET", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", complexity="O(N) for N values",
+    syntax="key [INDENT indent] [NEWLINE newline] [SPACE space] [path [path ...]]",
+    summary="A document, or what paths find in it, as JSON text.",
+)  # fmt: skip
+def json_get(ctx: Context, argv: Argv) -> Reply:
+    work = Work()
+    layout, words = _parse_get(argv)
+    paths = paths_of(words, work)
+    document = ctx.db.typed(argv[1], Document)
+    if document is None:
+        return None
+    if len(paths) == 1 and not layout:
+        reply = text_at(document, paths[0], work)
+        if reply is None:
+            raise no_path(paths[0])
+        return reply
+    box, legacy = document.open(), all(path.legacy for path in paths)
+    found = {}
+    for path in paths:
+        values = [one.value for one in path.find(box, work)]
+        found[path.given] = _shaped(path, values) if legacy else values
+    return text.Layout(**layout).write(found if len(paths) > 1 else found[paths[0].given], work)
+
+
+@command(
+    "JSON.MGET", arity=-3, flags="readonly", keys=(1, -2, 1), group="json", since="8.0.0", syntax="key [key ...] path",
+    complexity="O(N) for N values", summary="What a path finds in each of several documents; nil where there is none.",
+)  # fmt: skip
+def json_mget(ctx: Context, argv: Argv) -> Reply:
+    path, work = path_of(argv[-1]), Work()
+    return [text_at(one, path, work) if type(one) is Document else None for one in map(ctx.db.get, argv[1:-1])]
+
+
+def as_number(number: float | None) -> Reply:
+    """The integers of RESP have 64 bits and a sign."""
+    return float(number) if number is not None and number > INT64_MAX else number
+
+
+def _as_resp(value: Any, work: Work) -> Reply:
+    work.spend(1)
+    if type(value) is dict:
+        return ["{", *[_as_resp(part, work) for member in value.items() for part in member]]
+    if type(value) is list:
+        return ["[", *[_as_resp(one, work) for one in value]]
+    if type(value) is bool:
+        return "true" if value else "false"
+    if type(value) is float:
+        return ByProtocol(text.write(value).removesuffix(b".0"), value)
+    return _utf8(value, work) if type(value) is str else as_number(value)
+
+
+@command(
+    "JSON.RESP", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    complexity="O(N) for N values", summary="Values as nested replies, in which [ begins an array and { an object.",
+)  # fmt: skip
+def json_resp(ctx: Context, argv: Argv) -> Reply:
+    path, work = optional_path(argv), Work()
+    values = _values(ctx, argv[1], path, work)
+    return None if values is None else _shaped(path, [_as_resp(one, work) for one in values])
+
+
+# ------------------------------------------------------------------ about values
+@command(
+    "JSON.TYPE", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    summary="The types of values: object, array, string, integer, number, boolean or null.",
+)  # fmt: skip
+def json_type(ctx: Context, argv: Argv) -> Reply:
+    path = optional_path(argv)
+    values = _values(ctx, argv[1], path, Work())
+    reply = None
+    if values or (values is not None and not path.legacy):
+        reply = _shaped(path, [text.TYPE_NAMES[type(one)].encode() for one in values])
+    return ByProtocol(reply, [reply])
+
+
+def _without_key(path: Path) -> Reply:
+    if not path.legacy:
+        raise no_key()
+    return None
+
+
+@command(
+    "JSON.STRLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    complexity="O(N) for N bytes", summary="The lengths of strings, in bytes of UTF-8.",
+)  # fmt: skip
+def json_strlen(ctx: Context, argv: Argv) -> Reply:
+    path, work = optional_path(argv), Work()
+    values = _values(ctx, argv[1], path, work)
+    if values is None:
+        return _without_key(path)
+    _expect(path, values, str)
+    return _shaped(path, [len(_utf8(one, work)) if type(one) is str else None for one in values])
+
+
+@command(
+    "JSON.ARRLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    summary="The lengths of arrays.",
+)  # fmt: skip
+def json_arrlen(ctx: Context, argv: Argv) -> Reply:
+    path = optional_path(argv)
+    values = _values(ctx, argv[1], path, Work())
+    if values is None:
+        return _without_key(path)
+    return _shaped(path, [len(one) if type(one) is list else None for one in values], "not an array")
+
+
+@command(
+    "JSON.OBJLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    summary="How many members objects have.",
+)  # fmt: skip
+def json_objlen(ctx: Context, argv: Argv) -> Reply:
+    path = optional_path(argv)
+    values = _values(ctx, argv[1], path, Work())
+    if path.legacy and not values:
+        return None
+    if values is None:
+        raise no_path(path, "not an object")
+    _expect(path, values, dict)
+    return _shaped(path, [len(one) if type(one) is dict else None for one in values])
+
+
+@command(
+    "JSON.OBJKEYS", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    complexity="O(N) for N members", summary="The names in objects, in the order in which they came.",
+)  # fmt: skip
+def json_objkeys(ctx: Context, argv: Argv) -> Reply:
+    path, work = optional_path(argv), Work()
+    values = _values(ctx, argv[1], path, work)
+    if values is None or (path.legacy and not values):
+        return _without_key(path)
+    names = [[_utf8(name, work) for name in one] if type(one) is dict else None for one in values]
+    return _shaped(path, names, "not an object")
+
+
+@command(
+    "JSON.ARRINDEX", arity=-4, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0",
+    syntax="key path value [start [stop]]", complexity="O(N) for N elements",
+    summary="Where a value first stands in arrays, or -1. stop is excluded; 0 is the end.",
+)  # fmt: skip
+def json_arrindex(ctx: Context, argv: Argv) -> Reply:
+    path, wanted, work = optional_path(argv, more=3), text.parse(argv[3]), Work()
+    start, stop, *_ = [*map(parse_int, argv[4:]), 0, 0]
+    values = _values(ctx, argv[1], path, work)
+    if values is None:
+        raise no_path(path)
+    _expect(path, values, list)
+
+    def position(array: list[Any]) -> int:
+        positions = range(len(array))[min(start, len(array) - 1) : stop or None]
+        return next((at for at in positions if equal(array[at], wanted, work, exactly=True)), -1)
+
+    return _shaped(path, [position(one) if type(one) is list else None for one in values])
+
+
+@command(
+    "JSON.DEBUG MEMORY", arity=-3, flags="readonly", keys=(2, 2, 1), group="json", since="8.0.0", syntax="key [path]",
+    complexity="O(1) for a document, O(N) for N values of a part",
+    summary="About how many bytes a document takes, or its parts would as documents of their own.",
+)  # fmt: skip
+def json_debug_memory(ctx: Context, argv: Argv) -> Reply:
+    path, work = optional_path(argv, at=3), Work()
+    values = _values(ctx, argv[2], path, work)
+    if values is None:
+        return 0 if path.legacy else []
+    if not path.segments:
+        return _shaped(path, [ctx.db.get(argv[2]).memory])
+    for one in values:
+        work.spend(len(written(one, work)) // 4)
+    return _shaped(path, [Document.of(one).memory for one in values])
+
+
+@command(
+    "JSON.DEBUG HELP", arity=2, flags="readonly", group="json", since="8.0.0",
+    summary="What the sub-commands of JSON.DEBUG are.",
+)  # fmt: skip
+def json_debug_help(_ctx: Context, _argv: Argv) -> Reply:
+    return [
+        "MEMORY <key> [<path>]: about how many bytes a document, or a part of it, takes.",
+        "HELP: prints this help.",
+    ]

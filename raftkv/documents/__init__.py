@@ -1,0 +1,1 @@
+"""JSON documents: their text, their form in memory, paths into them, indexes over them. Pure."""

@@ -1,0 +1,82 @@
+"""The paths that commands are given: JSONPath, which begins with ``$``, and RedisJSON's legacy form, which does not."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+from raftkv.documents.patterns import COMPILE_STEPS
+from raftkv.documents.walk import Expression, Operation, Place, Query, Segment, Segments, Walk
+from raftkv.documents.work import Work
+from raftkv.errors import CommandError
+
+PATH_BYTES_MAX: Final = 4096
+_STEP: Final = re.compile(r"\.([A-Za-z0-9_-]+)|\[(0|-?[1-9][0-9]{0,9})\]")
+_SIMPLE: Final = re.compile(rf"\$(?:{_STEP.pattern})*")
+"""Nearly all paths, and often new ones (``$.items[1234]``): they need no parser."""
+
+
+class Path(NamedTuple):
+    """A parsed one."""
+
+    given: str
+    text: str
+    """As JSONPath."""
+    legacy: bool
+    """It is answered with one value or an error, not with an array of all that it finds."""
+    segments: Segments
+    steps: int
+    """What it costs to parse."""
+
+    def find(self, box: list[Any], work: Work) -> list[Place]:
+        """Raises CommandError when that is too much work."""
+        return Walk(box, work).find(self.segments)
+
+
+def _decoded(raw: bytes) -> str:
+    if len(raw) > PATH_BYTES_MAX:
+        raise CommandError(f"a path or query of {len(raw)} bytes; {PATH_BYTES_MAX} are the most")
+    try:
+        return raw.decode()
+    except UnicodeDecodeError:
+        raise CommandError("a path or query must be UTF-8") from None
+
+
+def _parse(text: str, given: str) -> Segments:
+    from raftkv.documents import syntax  # the library takes a while to import
+
+    return syntax.parse(text, given)
+
+
+@lru_cache(maxsize=512)
+def path_of(raw: bytes) -> Path:
+    """Raises CommandError."""
+    text = given = _decoded(raw)
+    legacy = given[:2] not in ("$", "$.", "$[")
+    if legacy:
+        text = "$" if given == "." else f"${given}" if given.startswith(".") else f"$.{given}"
+    if _SIMPLE.fullmatch(text):
+        segments = tuple([Segment((name or int(index),)) for name, index in _STEP.findall(text)])
+        return Path(given, text, legacy, segments, len(segments))
+    expressions = text.count("=~") + text.count("match(") + text.count("search(")
+    return Path(given, text, legacy, _parse(text, given), 4 * len(text) + COMPILE_STEPS * expressions)
+
+
+def paths_of(words: list[bytes], work: Work) -> list[Path]:
+    """Any number of them, paid for. Raises CommandError."""
+    paths = []
+    for word in words:
+        paths.append(path_of(word))
+        work.spend(paths[-1].steps)
+    return paths
+
+
+@lru_cache(maxsize=128)
+def condition_of(raw: bytes) -> Expression:
+    """What may stand in a filter, about a whole document. Raises CommandError."""
+    given = _decoded(raw)
+    match _parse(f"$[?{given}]", given):
+        case (Segment((Query() | Operation() as test,)),):
+            return test
+    raise CommandError(f"invalid query '{given[:128]}': expected one condition, such as $.age > 30")

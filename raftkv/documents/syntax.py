@@ -1,0 +1,166 @@
+"""JSONPath as python-jsonpath parses it, in the terms of :mod:`raftkv.documents.walk`.
+
+The library's own evaluation is not used, because nothing bounds it: neither how many values it visits, nor how long its
+regular expressions backtrack. Tests hold our walk to it. Its parser recurses, so tokens are counted first: whether a path
+is accepted must not depend on how deep the caller's stack is.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from typing import Any, Final, NoReturn
+
+from jsonpath import JSONPath, JSONPathEnvironment, JSONPathError, JSONPathSyntaxError, Parser, selectors, token
+from jsonpath import filter as nodes
+from jsonpath.segments import JSONPathRecursiveDescentSegment
+from jsonpath.stream import TokenStream
+from jsonpath.unescape import unescape_string
+
+from raftkv.documents import patterns, text
+from raftkv.documents.walk import COMPARISONS, Expression, Literals, Operation, Query, Segment, Segments, Selector
+from raftkv.errors import CommandError
+
+FILTERS_MAX: Final = 8
+OPERATORS_MAX: Final = 100
+"""With opening parentheses."""
+
+_OPERATORS: Final = (*Parser.BINARY_OPERATORS, token.TOKEN_NOT, token.TOKEN_LPAREN)
+_REFUSED: Final = (token.TOKEN_NAME, token.TOKEN_RE_PATTERN, token.TOKEN_PSEUDO_ROOT, token.TOKEN_KEYS_FILTER)
+_PIECES: Final = re.compile(
+    r"""  "(?:[^"\\]|\\.)*+"? | '(?:[^'\\]|\\.)*+'? | [0-9]++(?:\.[0-9]+)?
+        | (?P<dots>\.\.?) (?: (?P<name>[^\x00-\x20.\[\]()*,'"\\=!<>&|?]+) | (?=\[) )""",
+    re.VERBOSE | re.DOTALL,
+)
+
+
+class _UnfitError(Exception):
+    """The library knows it, or passes over it; RedisJSON and the RFC do not."""
+
+
+class _Parser(Parser):
+    def parse_integer_literal(self, stream: TokenStream) -> nodes.BaseExpression:
+        """Exactly, where the library goes through a double."""
+        return nodes.FilterExpressionLiteral(value=text.parse(stream.next().value.encode()))
+
+    def parse_singular_query_selector(self, stream: TokenStream) -> NoReturn:  # noqa: ARG002 -- as its base
+        raise _UnfitError("a path cannot stand in brackets")
+
+    def _decode_string_literal(self, found: token.Token) -> str:
+        """By the RFC, which knows no half of a surrogate pair."""
+        return unescape_string(found.value, found, "'" if found.kind == token.TOKEN_SINGLE_QUOTE_STRING else '"')
+
+    def _raise_for_non_comparable_function(self, *_: Any) -> None:  # type: ignore[override]  # looks at no argument
+        """Several values may be compared; the rest is checked by :func:`_operand`."""
+
+
+class _Environment(JSONPathEnvironment):
+    parser_class = _Parser
+
+
+_LIBRARY: Final = _Environment(filter_caching=False)
+
+
+def _bracketed(piece: re.Match[str]) -> str:
+    """RedisJSON allows more after a dot than the RFC: ``.2fa``, ``.first-name``, ``.@id``, ``.[0]``."""
+    if piece["dots"] is None:
+        return piece[0]
+    return (".." if piece["dots"] == ".." else "") + (f'["{piece["name"]}"]' if piece["name"] else "")
+
+
+def parse(path: str, given: str) -> Segments:
+    """``path`` begins with ``$``. Raises CommandError, which shows it as it was ``given``."""
+    path = _PIECES.sub(_bracketed, path)
+    try:
+        _check(list(_LIBRARY.lexer.tokenize(path)))
+        return _segments(_LIBRARY.compile(path))
+    except _UnfitError as error:
+        reason = str(error)
+    except JSONPathSyntaxError as error:
+        reason = f"unexpected '{error.token.value[:32]}'" if error.token and error.token.value else "it ends too early"
+    except (JSONPathError, CommandError, ValueError, KeyError):
+        reason = "a number, an operator or a function's arguments are wrong"
+    raise CommandError(f"invalid JSONPath '{given[:128]}': {reason}")
+
+
+def _check(tokens: list[token.Token]) -> None:
+    for one in tokens:
+        if one.kind in _REFUSED:
+            raise _UnfitError(f"unexpected '{one.value[:32]}'; paths begin with $ or @, strings stand in quotes")
+    counts = Counter(one.kind for one in tokens)
+    if counts[token.TOKEN_FILTER] > FILTERS_MAX or sum(counts[kind] for kind in _OPERATORS) > OPERATORS_MAX:
+        raise _UnfitError(f"{FILTERS_MAX} filters and {OPERATORS_MAX} operators and parentheses are the most")
+
+
+def _segments(path: object) -> Segments:
+    if not isinstance(path, JSONPath):
+        raise _UnfitError("paths cannot be joined with | or &")
+    return tuple(
+        Segment(tuple(map(_selector, one.selectors)), isinstance(one, JSONPathRecursiveDescentSegment))
+        for one in path.segments
+    )
+
+
+def _selector(node: object) -> Selector:
+    match node:
+        case selectors.NameSelector():
+            return node.name
+        case selectors.IndexSelector():
+            return node.index
+        case selectors.SliceSelector():
+            return node.slice
+        case selectors.WildcardSelector():
+            return None
+        case selectors.Filter():
+            return _test(node.expression.expression)
+    raise _UnfitError("expected a name, an index, a slice, * or a filter")
+
+
+def _test(node: object) -> Expression:
+    match node:
+        case nodes.PrefixExpression():
+            return Operation("!", (_test(node.right),))
+        case nodes.InfixExpression(operator="&&" | "||"):
+            return Operation(node.operator, (_test(node.left), _test(node.right)))
+        case nodes.InfixExpression(operator="!="):
+            return Operation("!", (Operation("==", (_operand(node.left), _operand(node.right))),))
+        case nodes.InfixExpression(operator="in", right=nodes.ListLiteral(items=items)):
+            return Operation("==", (_operand(node.left), Literals(tuple(map(_literal, items)))))
+        case nodes.InfixExpression(operator="=~"):
+            return _matching("search", node.left, node.right)
+        case nodes.InfixExpression() if node.operator in COMPARISONS:
+            return Operation(node.operator, (_operand(node.left), _operand(node.right)))
+        case nodes.FunctionExtension(name="match" | "search"):
+            return _matching(node.name, *node.args)
+        case nodes.FilterQuery():
+            return _operand(node)
+    raise _UnfitError("expected a path, or a comparison with == != < <= > >= =~ or in [...]")
+
+
+def _matching(name: str, subject: object, pattern: object) -> Operation:
+    if isinstance(pattern, nodes.StringLiteral) and patterns.compiled(pattern.value) is None:
+        raise _UnfitError(
+            f"expected a regular expression in RE2's syntax, of at most {patterns.LETTERS_MAX} characters and "
+            f"{patterns.INSTRUCTIONS_MAX} instructions"
+        )
+    return Operation(name, (_operand(subject), _operand(pattern)))
+
+
+def _operand(node: object) -> Expression:
+    match node:
+        case nodes.RootFilterQuery() | nodes.RelativeFilterQuery():
+            return Query(_segments(node.path), isinstance(node, nodes.RootFilterQuery))
+        case nodes.FunctionExtension(name="length" | "count" | "value"):
+            return Operation(node.name, (_operand(node.args[0]),))
+    return Literals((_literal(node),))
+
+
+def _literal(node: object) -> Any:
+    match node:
+        case nodes.Nil():
+            return None
+        case nodes.FilterExpressionLiteral():
+            return node.value
+        case nodes.ListLiteral():
+            return [_literal(one) for one in node.items]
+    raise _UnfitError("expected a path, a literal, length(), count() or value()")

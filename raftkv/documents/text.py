@@ -1,0 +1,107 @@
+"""JSON text to Python's values and back, alike on every replica.
+
+The standard library does the work: its numbers read the same in every version. Its error messages and the depth at which
+it gives up do not, and a script can store an error: so neither is passed on.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from array import array
+from collections.abc import Iterator
+from itertools import accumulate
+from typing import Any, Final, NamedTuple
+
+from raftkv.documents.work import BYTES_A_STEP, Work
+from raftkv.errors import CommandError
+
+DEPTH_MAX: Final = 128
+"""Arrays and objects inside one another, as in RedisJSON."""
+INTEGERS: Final = range(-(2**63), 2**64)
+"""Others become doubles."""
+TYPE_NAMES: Final[dict[type, str]] = {
+    dict: "object", list: "array", str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null",
+}  # fmt: skip
+
+_UP_AND_DOWN: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_NO_STRUCTURE: Final = bytes(byte for byte in range(256) if byte not in b'[{]}"')
+
+
+def _double(text: str) -> float:
+    value = float(text)
+    if not math.isfinite(value):
+        raise ValueError(text)
+    return value
+
+
+def _integer(text: str) -> int | float:
+    """Digits as an integer, or as a double if they do not fit 64 bits. Raises ValueError."""
+    return value if len(text) <= 20 and (value := int(text)) in INTEGERS else _double(text)
+
+
+_checked: Final = json.JSONDecoder(parse_float=_double, parse_int=_integer, parse_constant=_double).decode
+_trusted: Final = json.JSONDecoder().raw_decode
+_encode: Final = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":")).encode
+
+
+def check_depth(text: bytes, inside: int = 0) -> None:
+    """Raises CommandError if this would be nested too deeply ``inside`` so many arrays and objects."""
+    if inside + text.count(b"[") + text.count(b"{") <= DEPTH_MAX:
+        return
+    marks = text.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_UP_AND_DOWN, _NO_STRUCTURE)
+    outside_strings = b"".join(marks.split(b'"')[::2])
+    if max(accumulate(array("b", outside_strings), initial=inside)) > DEPTH_MAX:
+        raise CommandError(f"recursion limit exceeded: a document nests at most {DEPTH_MAX} arrays and objects")
+
+
+def parse(text: bytes) -> Any:
+    """What a client sent. Raises CommandError."""
+    check_depth(text)
+    try:
+        value = _checked(text.decode())
+        if b"\\ud" in text or b"\\uD" in text:
+            write(value)  # half a surrogate pair has no UTF-8
+    except ValueError:
+        raise CommandError(
+            f"expected value: '{text[:40].decode(errors='replace')}' is not valid JSON. It must be UTF-8, with strings in "
+            "double quotes and finite numbers"
+        ) from None
+    return value
+
+
+def read(text: bytes) -> Any:
+    """What :func:`write` has written."""
+    return _trusted(text.decode())[0]
+
+
+def write(value: Any) -> bytes:
+    """Without any space."""
+    return b"%d" % value if type(value) is int else _encode(value).encode()
+
+
+class Layout(NamedTuple):
+    """What JSON.GET puts before a line for each level, at its end, and after a colon."""
+
+    indent: bytes = b""
+    newline: bytes = b""
+    space: bytes = b""
+
+    def write(self, value: Any, work: Work) -> bytes:
+        """Raises CommandError when that is too much work."""
+        return b"".join(self._pieces(value, self.newline, work))
+
+    def _pieces(self, value: Any, margin: bytes, work: Work) -> Iterator[bytes]:
+        if type(value) not in (dict, list) or not value:
+            text = write(value)
+            work.spend(1 + len(text) // BYTES_A_STEP)
+            yield text
+            return
+        inner, is_object = margin + self.indent, type(value) is dict
+        yield b"{" if is_object else b"["
+        for at, one in enumerate(value):
+            head = (b"," if at else b"") + inner + (write(one) + b":" + self.space if is_object else b"")
+            work.spend(1 + len(head) // BYTES_A_STEP)
+            yield head
+            yield from self._pieces(value[one] if is_object else one, inner, work)
+        yield margin + (b"}" if is_object else b"]")
