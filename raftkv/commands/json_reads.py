@@ -48,6 +48,10 @@ def _utf8(string: str, work: Work) -> bytes:
 
 
 # ------------------------------------------------------------------ as text
+def _as_array(values: list[Any], work: Work) -> bytes:
+    return b"[%b]" % b",".join([written(one, work) for one in values])
+
+
 def text_at(document: Document, path: Path, work: Work) -> bytes | None:
     """What JSON.GET answers for one path; None if a legacy one finds nothing."""
     if not path.segments:
@@ -59,7 +63,7 @@ def text_at(document: Document, path: Path, work: Work) -> bytes | None:
     places = path.find(document.open(), work)
     if path.legacy:
         return written(places[0].value, work) if places else None
-    return b"[%b]" % b",".join([written(one.value, work) for one in places])
+    return _as_array([one.value for one in places], work)
 
 
 def _parse_get(argv: Argv) -> tuple[dict[str, bytes], list[bytes]]:
@@ -99,7 +103,10 @@ def json_get(ctx: Context, argv: Argv) -> Reply:
     for path in paths:
         values = [one.value for one in path.find(box, work)]
         found[path.given] = _shaped(path, values) if legacy else values
-    return text.Layout(**layout).write(found if len(paths) > 1 else found[paths[0].given], work)
+    if layout:
+        return text.Layout(**layout).write(found if len(paths) > 1 else found[paths[0].given], work)
+    write = written if legacy else _as_array
+    return b"{%b}" % b",".join([text.write(name) + b":" + write(one, work) for name, one in found.items()])
 
 
 @command(

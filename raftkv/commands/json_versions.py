@@ -15,7 +15,7 @@ from raftkv.store.rdb_documents import MODULE
 
 CARRIERS: Final = frozenset(b"EVAL EVALSHA EVALSHA_RO EVAL_RO FCALL FCALL_RO FUNCTION RESTORE SCRIPT".split())
 _VERSION: Final = 3
-_NAME: Final = re.compile(rb"""json\.(?<![^'"\[]json\.)[a-z]*+(?![^'"\]])""")
+_NAME: Final = re.compile(rb"""json\.(?<![^'"\[]json\.)[a-z]*(?![^'"\]])""")
 """In quotes or by itself, unlike ``cjson.encode(``."""
 
 

@@ -12,6 +12,7 @@ from raftkv.documents.work import Work
 from raftkv.errors import CommandError
 
 PATH_BYTES_MAX: Final = 4096
+_REMEMBERED_BYTES_MAX: Final = 256
 _STEP: Final = re.compile(r"\.([A-Za-z0-9_-]+)|\[(0|-?[1-9][0-9]{0,9})\]")
 _SIMPLE: Final = re.compile(rf"\$(?:{_STEP.pattern})*")
 """Nearly all paths, and often new ones (``$.items[1234]``): they need no parser."""
@@ -49,9 +50,7 @@ def _parse(text: str, given: str) -> Segments:
     return syntax.parse(text, given)
 
 
-@lru_cache(maxsize=512)
-def path_of(raw: bytes) -> Path:
-    """Raises CommandError."""
+def _path(raw: bytes) -> Path:
     text = given = _decoded(raw)
     legacy = given[:2] not in ("$", "$.", "$[")
     if legacy:
@@ -61,6 +60,14 @@ def path_of(raw: bytes) -> Path:
         return Path(given, text, legacy, segments, len(segments))
     expressions = text.count("=~") + text.count("match(") + text.count("search(")
     return Path(given, text, legacy, _parse(text, given), 4 * len(text) + COMPILE_STEPS * expressions)
+
+
+_remembered: Final = lru_cache(maxsize=1024)(_path)
+
+
+def path_of(raw: bytes) -> Path:
+    """Raises CommandError."""
+    return _remembered(raw) if len(raw) <= _REMEMBERED_BYTES_MAX else _path(raw)
 
 
 def paths_of(words: list[bytes], work: Work) -> list[Path]:

@@ -28,7 +28,7 @@ OPERATORS_MAX: Final = 100
 _OPERATORS: Final = (*Parser.BINARY_OPERATORS, token.TOKEN_NOT, token.TOKEN_LPAREN)
 _REFUSED: Final = (token.TOKEN_NAME, token.TOKEN_RE_PATTERN, token.TOKEN_PSEUDO_ROOT, token.TOKEN_KEYS_FILTER)
 _PIECES: Final = re.compile(
-    r"""  "(?:[^"\\]|\\.)*+"? | '(?:[^'\\]|\\.)*+'? | [0-9]++(?:\.[0-9]+)?
+    r"""  "(?:[^"\\]|\\.)*"? | '(?:[^'\\]|\\.)*'? | [0-9]+(?:\.[0-9]+)?
         | (?P<dots>\.\.?) (?: (?P<name>[^\x00-\x20.\[\]()*,'"\\=!<>&|?]+) | (?=\[) )""",
     re.VERBOSE | re.DOTALL,
 )
@@ -50,7 +50,7 @@ class _Parser(Parser):
         """By the RFC, which knows no half of a surrogate pair."""
         return unescape_string(found.value, found, "'" if found.kind == token.TOKEN_SINGLE_QUOTE_STRING else '"')
 
-    def _raise_for_non_comparable_function(self, *_: Any) -> None:  # type: ignore[override]  # looks at no argument
+    def _raise_for_non_comparable_function(self, *_: Any) -> None:
         """Several values may be compared; the rest is checked by :func:`_operand`."""
 
 

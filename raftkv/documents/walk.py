@@ -83,9 +83,11 @@ def equal(one: Any, other: Any, work: Work, *, exactly: bool = False) -> bool:
     if len(one) != len(other):
         return False
     for step in one if kind is dict else range(len(one)):
-        if kind is dict:
+        if isinstance(step, str):
             work.spend(len(step) // _LETTERS_A_STEP)
-        if (kind is dict and step not in other) or not equal(one[step], other[step], work, exactly=exactly):
+            if step not in other:
+                return False
+        if not equal(one[step], other[step], work, exactly=exactly):
             return False
     return True
 

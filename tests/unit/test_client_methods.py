@@ -195,6 +195,7 @@ def test_every_command_of_a_method_has_a_kind():
         XACK XADD XAUTOCLAIM XCLAIM XDEL XGROUP XREADGROUP XSETID XTRIM
         """.split()
     )
+    names += [name for name in kinds.WRITES if name.startswith(b"JSON.")]  # in json(): tests/integration/test_json.py
     assert kinds.WRITES - set(names) == of_others, "which are for the scripts, or the habits, of other clients"
 
 

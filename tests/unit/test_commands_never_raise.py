@@ -67,7 +67,7 @@ START_MS = 1_700_000_000_000
 # ------------------------------------------------------------------ words
 KEYS = (
     b"string", b"int", b"float", b"binary", b"list", b"set", b"hash", b"zset", b"lex", b"many list", b"many set", b"many hash",
-    b"many zset", b"stream", b"late list", b"late string", b"sketch", b"due zset", b"due set", b"missing", b"", b"\xff\x00{", b"{hash}tag", b"a", b"k", b"s", b"h", b"z",
+    b"many zset", b"stream", b"json", b"late list", b"late string", b"sketch", b"due zset", b"due set", b"missing", b"", b"\xff\x00{", b"{hash}tag", b"a", b"k", b"s", b"h", b"z",
 )  # fmt: skip
 NUMBERS = (
     b"0", b"1", b"-1", b"2", b"3", b"7", b"-3", b"100", b"-100", b"1000", b"-0", b"65536", b"-70000", b"2147483647", b"-2147483649",
@@ -167,6 +167,16 @@ SCRIPTS = {
     "SCRIPT DEBUG": [b"NO"], "SCRIPT FLUSH": [], "FUNCTION LOAD": [LIBRARY], "FUNCTION RESTORE": [dump_functions([LIBRARY]), b"REPLACE"],
     "FUNCTION FLUSH": [], "FUNCTION LIST": [b"WITHCODE"],
 }  # fmt: skip
+DOCUMENTS = {
+    f"JSON.{name}": words.encode().split()
+    for names, words in {
+        "GET,MGET,TYPE,RESP,STRLEN,ARRLEN,OBJLEN,OBJKEYS,DEBUG MEMORY,TOGGLE,ARRPOP": "json $..*", "DEL,FORGET,CLEAR": "json $.a[0]",
+        "SET,MSET,MERGE": 'json $.o {"n":2}', "NUMINCRBY,NUMMULTBY,ARRAPPEND,ARRINDEX": "json $..* 2", "STRAPPEND": 'json $..* "x"',
+        "ARRINSERT,ARRTRIM": "json $.a 0 1", "INDEX ADD": "c $.a[*] PREFIX j", "INDEX DEL": "c $.a[*]", "INDEX LIST": "c",
+        "FIND": "c $.o.n>0 LIMIT 2 AFTER a RETURN $.a",
+    }.items()
+    for name in names.split(",")
+}  # fmt: skip
 
 
 def nearly_sane(rng: Random, one: Command) -> list[bytes]:
@@ -174,6 +184,8 @@ def nearly_sane(rng: Random, one: Command) -> list[bytes]:
     forms = SANE_FORMS.get(one.full_name)
     if one.full_name in SCRIPTS:
         argv = [*one.full_name.encode().split(), *SCRIPTS[one.full_name]]
+    elif one.full_name in DOCUMENTS:
+        argv = [*one.full_name.encode().split(), *DOCUMENTS[one.full_name]]
     elif forms is None:
         return hostile(rng, one)
     else:
@@ -197,6 +209,8 @@ def keys_of_each_type() -> Iterator[list[bytes]]:
     yield [b"XADD", b"stream", b"*", b"f", b"v"]
     yield [b"XADD", b"stream", b"*", b"f", b"v", b"", b"1"]
     yield [b"XREADGROUP", b"GROUP", b"g", b"c", b"COUNT", b"1", b"STREAMS", b"stream", b">"]
+    yield [b"JSON.SET", b"json", b"$", b'{"a":[1,2.5,"s",true,null],"o":{"n":1}}']
+    yield [b"JSON.INDEX", b"ADD", b"c", b"$.o.n", b"PREFIX", b"j"]
     names = [b"m%d" % number for number in range(300)]
     yield [b"RPUSH", b"many list", *names]
     yield [b"SADD", b"many set", *names]

@@ -43,7 +43,7 @@ OF = {
 """Where a name means something else."""
 OTHERWISE = {
     "execute_command", "pipeline", "transaction", "watch", "close", "lock", "register_script", "scan_iter", "sscan_iter", "hscan_iter",
-    "zscan_iter", "bitfield", "geosearch", "geosearchstore",
+    "zscan_iter", "bitfield", "json", "geosearch", "geosearchstore",
 }  # fmt: skip
 """Not one command each, or with options that only go together."""
 LEFT_OUT = {
