@@ -47,6 +47,8 @@ LEAST_ROLE = {
         watch xgroup|help xinfo|consumers xinfo|groups xinfo|help xinfo|stream xlen xpending xrange xread xrevrange
         zcard zcount zdiff zinter zintercard zlexcount zmscore zrandmember zrange zrangebylex zrangebyscore zrank
         zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion
+        json.arrindex json.arrlen json.debug|help json.debug|memory json.find json.get json.index|help json.index|list
+        json.mget json.objkeys json.objlen json.resp json.strlen json.type
     """,
     "readwrite": """
         append bitfield bitop blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin cdecr cincr cincrby copy
@@ -58,6 +60,8 @@ LEAST_ROLE = {
         xgroup|createconsumer xgroup|delconsumer xgroup|destroy xgroup|setid xreadgroup xsetid xtrim zadd zdiffstore
         zincrby zinterstore zmpop zpopmax zpopmin zrangestore zrem zremrangebylex zremrangebyrank zremrangebyscore
         zunionstore
+        json.arrappend json.arrinsert json.arrpop json.arrtrim json.clear json.del json.forget json.index|add
+        json.index|del json.merge json.mset json.numincrby json.nummultby json.set json.strappend json.toggle
     """,
     "admin": """
         acl|deluser acl|dryrun acl|getuser acl|list acl|load acl|log acl|save acl|setuser acl|users bgrewriteaof bgsave
