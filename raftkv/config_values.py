@@ -122,6 +122,28 @@ class Size:
 
 
 @dataclass(frozen=True, slots=True)
+class Limit:
+    """Of memory: a number of bytes, or a text such as ``75%``."""
+
+    @property
+    def allowed(self) -> str:
+        return "bytes, with units as in Redis (512mb), or 1% to 100% of what the container or machine has"
+
+    def read(self, raw: object) -> int | str:
+        if isinstance(raw, str) and raw.endswith("%"):
+            return f"{Integer(1, 100).read(raw[:-1])}%"
+        return Size(0, 2**63 - 1).read(raw)
+
+    def show(self, value: int | str) -> str:
+        return str(value)
+
+    @staticmethod
+    def in_bytes(value: int | str, available: int) -> int:
+        """What :meth:`read` has answered, where there are so many bytes."""
+        return value if isinstance(value, int) else available * int(value[:-1]) // 100
+
+
+@dataclass(frozen=True, slots=True)
 class Choice:
     """One of a few words."""
 

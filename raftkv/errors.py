@@ -46,6 +46,15 @@ class WrongTypeError(CommandError):
         super().__init__("Operation against a key holding the wrong kind of value")
 
 
+class OutOfMemoryError(CommandError):
+    """A command may take memory, the data has all that it may have, and no key can be evicted."""
+
+    code = "OOM"
+
+    def __init__(self) -> None:
+        super().__init__("command not allowed when used memory > 'maxmemory'.")
+
+
 class ProtocolError(RaftKVError):
     """The client's fault: bytes that are not RESP, or that declare more than a limit allows.
 

@@ -119,7 +119,7 @@ def _call(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
     reads = b"no-writes" in function.flags
     if read_only and not reads:
         raise CommandError("Can not execute a script with write flag using *_ro command.")
-    return runs_of(library).run(ctx, function.program, argv, count, reads=reads)
+    return runs_of(library).run(ctx, function.program, argv, count, function.flags, reads=reads)
 
 
 @command(

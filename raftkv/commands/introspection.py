@@ -18,13 +18,18 @@ from raftkv.documents.document import TYPE_NAME
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import type_name
+from raftkv.store.weights import DEADLINE_BYTES
 
 _EMBSTR_BYTES_MAX: Final = 44
 _LISTPACK_BYTES_MAX: Final = 64
 _HASH_LISTPACK_ENTRIES_MAX: Final = 512
 _ZSET_LISTPACK_ENTRIES_MAX: Final = 128
 _INTSET_ENTRIES_MAX: Final = 512
-_SAMPLES_DEFAULT: Final = 5
+_SAMPLES_DEFAULT: Final = 100_000
+_SAMPLES_IN_THE_LOG: Final = 5
+_ADJUSTING: Final = (
+    "Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust."
+)
 
 
 def _all_short(members: Iterable[bytes]) -> bool:
@@ -57,7 +62,7 @@ def _encoding(value: Any) -> bytes:
     complexity="O(N) with N at most 512", summary="The name that Redis would give to how a value is stored.",
 )  # fmt: skip
 def object_encoding(ctx: Context, argv: Argv) -> Reply:
-    value = ctx.db.get(argv[2])
+    value = ctx.db.peek(argv[2])
     return None if value is None else _encoding(value)
 
 
@@ -71,23 +76,30 @@ def object_refcount(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "OBJECT IDLETIME", arity=3, flags="readonly", keys=(2, 2, 1), group="generic", since="2.2.3", syntax="key",
-    summary="Always 0 for a key that exists: reads leave no trace in the replicated state.",
+    summary="Seconds since a key was used; 0 without a limit or policy of memory, and as a part of a write.",
 )  # fmt: skip
 def object_idletime(ctx: Context, argv: Argv) -> Reply:
-    return 0 if argv[2] in ctx.db else None
+    if argv[2] not in ctx.db:
+        return None
+    ledger = ctx.db.ledger
+    if ledger is None or not ctx.keyspace.local:
+        return 0
+    if ledger.by_frequency:
+        raise CommandError(f"An LFU maxmemory policy is selected, idle time not tracked. {_ADJUSTING}")
+    return ledger.row(argv[2])[1] // 1000
 
 
 @command(
     "OBJECT FREQ", arity=3, flags="readonly", keys=(2, 2, 1), group="generic", since="4.0.0", syntax="key",
-    summary="Refused for a key that exists: how often it is used is not counted.",
+    summary="The logarithmic counter of the uses of a key, under an LFU policy; refused as a part of a write.",
 )  # fmt: skip
 def object_freq(ctx: Context, argv: Argv) -> Reply:
     if argv[2] not in ctx.db:
         return None
-    raise CommandError(
-        "An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching "
-        "between policies at runtime LRU and LFU data will take some time to adjust."
-    )
+    ledger = ctx.db.ledger
+    if ledger is None or not ledger.by_frequency or not ctx.keyspace.local:
+        raise CommandError(f"An LFU maxmemory policy is not selected, access frequency not tracked. {_ADJUSTING}")
+    return ledger.row(argv[2])[2]
 
 
 @command(
@@ -100,9 +112,9 @@ def object_help(_ctx: Context, _argv: Argv) -> Reply:
         "ENCODING <key>",
         "    The encoding that Redis would use for the value.",
         "FREQ <key>",
-        "    Refused: access frequency is not tracked.",
+        "    The logarithmic counter of its uses, under an LFU policy.",
         "IDLETIME <key>",
-        "    Always 0: reads leave no trace in the replicated state.",
+        "    Seconds since it was used, under a limit or policy of memory.",
         "REFCOUNT <key>",
         "    Always 1: values are not shared.",
         "HELP",
@@ -111,8 +123,8 @@ def object_help(_ctx: Context, _argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ memory
-# Computed from lengths, and not with sys.getsizeof: a dict or deque that shrank is bigger than one that was loaded from
-# a snapshot, and replicas must answer the same. The figures are those of CPython 3.11 on a 64-bit machine.
+# A read answers what the key really takes on this node. A log entry cannot: a script may store the answer, which must be
+# the same on every replica and in every replay. There it is computed from lengths, by figures that never change.
 _BYTES_OVERHEAD: Final = 33
 """What a bytes object takes beside its content."""
 _FLOAT_BYTES: Final = 24
@@ -153,7 +165,7 @@ def _memory(key: bytes, value: Any, samples: int) -> int:
     summary="About how many bytes a key and its value take on this node.",
 )  # fmt: skip
 def memory_usage(ctx: Context, argv: Argv) -> Reply:
-    samples = _SAMPLES_DEFAULT
+    samples = _SAMPLES_DEFAULT if ctx.keyspace.local else _SAMPLES_IN_THE_LOG
     options = argv[3:]
     if options:
         if len(options) != 2 or options[0].upper() != b"SAMPLES":
@@ -161,5 +173,10 @@ def memory_usage(ctx: Context, argv: Argv) -> Reply:
         samples = parse_int(options[1])
         if samples < 0:
             raise syntax_error()
-    value = ctx.db.get(argv[2])
-    return None if value is None else _memory(argv[2], value, samples)
+    db, key = ctx.db, argv[2]
+    value = db.peek(key)
+    if value is None:
+        return None
+    if not ctx.keyspace.local:
+        return _memory(key, value, samples)
+    return db.weigh(key, value, samples) + db.key_bytes + DEADLINE_BYTES * (key in db.expiries)

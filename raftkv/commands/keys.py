@@ -59,25 +59,21 @@ def mdel(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
 
 
-def _count(ctx: Context, argv: Argv) -> Reply:
-    db = ctx.db
-    return sum([key in db for key in argv[1:]])
-
-
 @command(
     "EXISTS", arity=-2, flags="readonly fast", keys=(1, -1, 1), group="generic", since="1.0.0", syntax="key [key ...]",
     complexity="O(N)", summary="How many of the keys there are; a key named twice counts twice.",
 )  # fmt: skip
 def exists(ctx: Context, argv: Argv) -> Reply:
-    return _count(ctx, argv)
+    db = ctx.db
+    return sum([key in db for key in argv[1:]])
 
 
 @command(
     "TOUCH", arity=-2, flags="readonly fast", keys=(1, -1, 1), group="generic", since="3.2.1", syntax="key [key ...]",
-    complexity="O(N)", summary="The same as EXISTS: no time of last use is kept.",
+    complexity="O(N)", summary="As EXISTS, and the keys count as used.",
 )  # fmt: skip
 def touch(ctx: Context, argv: Argv) -> Reply:
-    return _count(ctx, argv)
+    return sum(ctx.db.get(key) is not None for key in argv[1:])
 
 
 @command(
@@ -85,7 +81,7 @@ def touch(ctx: Context, argv: Argv) -> Reply:
     summary="Which type a key has: string, list, set, zset, hash, stream or ReJSON-RL; none if it is missing.",
 )  # fmt: skip
 def type_(ctx: Context, argv: Argv) -> Reply:
-    value = ctx.db.get(argv[1])
+    value = ctx.db.peek(argv[1])
     return "none" if value is None else type_name(value)
 
 

@@ -68,6 +68,8 @@ class Context:
     """Tells subscribers what a script publishes."""
     refused: Refused | None = None
     caller: Caller | None = None
+    full: bool = False
+    """Commands that may take memory are refused."""
 
     @property
     def db(self) -> Database:

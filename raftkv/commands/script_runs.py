@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from raftkv.commands.args import parse_int
 from raftkv.commands.json_versions import knows_documents
 from raftkv.commands.registry import TABLE, Argv, Command, Context
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, OutOfMemoryError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.scripting import SEED, Engine, Program, head_of_script
 from raftkv.store.keyspace import Keyspace
@@ -71,14 +71,20 @@ class ScriptRuns:
             self._scripts[text] = found
         return found
 
-    def run(self, ctx: Context, program: Program, argv: Argv, count: int, *, reads: bool) -> Reply:
+    def run(
+        self, ctx: Context, program: Program, argv: Argv, count: int, flags: frozenset[bytes] | None, *, reads: bool
+    ) -> Reply:
         """``argv`` is ``COMMAND name numkeys [key ...] [arg ...]``, of which ``count`` are keys."""
-        database = ctx.db_index
+        database, full = ctx.db_index, ctx.full
+        if full and flags is not None:
+            if not reads and b"allow-oom" not in flags:
+                raise OutOfMemoryError
+            ctx.full = False
         self._ctx, self._reads = ctx, reads
         try:
             return self.engine.run(program, argv[3:], count)
         finally:
-            ctx.db_index = database
+            ctx.db_index, ctx.full = database, full
 
     def _call(self, argv: Argv) -> Reply:
         """`redis.call`. Raises CommandError."""
@@ -102,6 +108,10 @@ class ScriptRuns:
             raise CommandError("Wrong number of args calling Redis command from script")
         if self._reads and writes:
             raise CommandError(WRITES_REFUSED)
+        if ctx.full and writes:
+            if "denyoom" in _find(argv).flags:
+                raise OutOfMemoryError
+            ctx.full = False  # as in Redis: a script that has begun to write is not stopped halfway
         return function(ctx, argv) if ctx.gate is None else ctx.gate.run(ctx, (argv,))[0]
 
     def _may(self, argv: Argv) -> int | None:

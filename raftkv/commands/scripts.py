@@ -67,7 +67,8 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
     if script.program.digest not in library.scripts:
         library.pass_by(script.program.digest, argv[1])
     note_script(ctx, argv[1])
-    return runs.run(ctx, script.program, argv, count, reads=script.flags is not None and b"no-writes" in script.flags)
+    reads = script.flags is not None and b"no-writes" in script.flags
+    return runs.run(ctx, script.program, argv, count, script.flags, reads=reads)
 
 
 @command(
@@ -78,7 +79,7 @@ def eval_ro(ctx: Context, argv: Argv) -> Reply:
     count = number_of_keys(argv)
     runs = runs_of(ctx.keyspace.library)
     script = runs.script(argv[1])
-    return runs.run(ctx, script.program, argv, count, reads=_reads(script, read_only=True))
+    return runs.run(ctx, script.program, argv, count, script.flags, reads=_reads(script, read_only=True))
 
 
 # ------------------------------------------------------------------ by their digests
@@ -91,7 +92,7 @@ def _run_known(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
         raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
     runs = runs_of(library)
     script = runs.script(text)
-    return runs.run(ctx, script.program, argv, count, reads=_reads(script, read_only=read_only))
+    return runs.run(ctx, script.program, argv, count, script.flags, reads=_reads(script, read_only=read_only))
 
 
 @command(

@@ -4,7 +4,7 @@ A setting that is unknown or has a value outside what is allowed stops the start
 :class:`~raftkv.errors.ConfigError` that names it, its source, its value (never a secret's) and what is allowed.
 """
 
-from raftkv.config.declared import SETTINGS, Setting
+from raftkv.config.declared import CLUSTER_WIDE, SETTINGS, Setting
 from raftkv.config.redis_names import WITHOUT_EFFECT
 from raftkv.config.settings import PEER_PORT_OFFSET, Settings, change, change_all, settings_table, view
 from raftkv.config.sources import load
@@ -12,6 +12,7 @@ from raftkv.config_values import Secret
 from raftkv.errors import ConfigError
 
 __all__ = [
+    "CLUSTER_WIDE",
     "PEER_PORT_OFFSET",
     "SETTINGS",
     "WITHOUT_EFFECT",

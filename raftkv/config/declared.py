@@ -21,6 +21,7 @@ from raftkv.config_values import (
     Databases,
     Integer,
     Kind,
+    Limit,
     Location,
     Members,
     Name,
@@ -35,6 +36,10 @@ T = TypeVar("T")
 
 ENVIRONMENT_PREFIX: Final = "RAFTKV_"
 INT31_MAX: Final = 2**31 - 1
+POLICIES: Final = (
+    "volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl", "allkeys-lru", "allkeys-lfu", "allkeys-random",
+    "noeviction",
+)  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,6 +267,34 @@ class Declared:
         "Names of databases, for SELECT, `raftkv cli -n` and our client. Give all nodes the same.",
     )
 
+    # -- Memory
+    maxmemory: int | str = _setting(
+        0, Limit(), "Most memory that the data may take; 0: no limit. The lowest of all members counts.", runtime=True
+    )
+    maxmemory_policy: str = _setting(
+        "noeviction", Choice(POLICIES), "Which keys are evicted at the limit; when none may be, writes are refused (OOM).",
+        runtime=True,
+    )  # fmt: skip
+    maxmemory_samples: int = _setting(
+        5,
+        Integer(1, INT31_MAX),
+        "Keys that are compared for each that is evicted; more than 64 count as 64.",
+        runtime=True,
+    )
+    lfu_log_factor: int = _setting(
+        10, Integer(0, INT31_MAX), "The higher, the more uses it takes to raise a key's LFU counter.", runtime=True
+    )
+    lfu_decay_time: int = _setting(
+        1, Integer(0, INT31_MAX), "LFU counters fall by one this often; 0: never.", unit="minutes", runtime=True
+    )
+    memory_warning_threshold: int = _setting(
+        90,
+        Integer(0, 100),
+        "Warn when the data takes more than this of maxmemory; 0: never.",
+        unit="percent",
+        runtime=True,
+    )
+
     # -- Eventual databases
     eventual: tuple[int, ...] = _setting(
         (), Databases(16),
@@ -374,6 +407,7 @@ GROUPS: Final = {
     "Security": "requirepass",
     "Clients": "redirect",
     "Replication": "election_timeout_ms",
+    "Memory": "maxmemory",
     "Eventual databases": "eventual",
     "Durability": "fsync",
     "Archive": "archive_dir",
@@ -396,3 +430,5 @@ def _table() -> dict[str, Setting]:
 
 SETTINGS: Final[dict[str, Setting]] = _table()
 """Every setting by name, in the order of the documentation."""
+CLUSTER_WIDE: Final = tuple(name for name, one in SETTINGS.items() if one.group == "Memory")
+"""CONFIG SET changes these for all members."""

@@ -18,8 +18,8 @@ _DEFAULTS: Final[dict[Kind, str]] = {
         hash-max-listpack-entries=512 hash-max-ziplist-entries=512 hash-max-listpack-value=64 hash-max-ziplist-value=64
         zset-max-listpack-entries=128 zset-max-ziplist-entries=128 zset-max-listpack-value=64 zset-max-ziplist-value=64
         list-max-listpack-size=-2 list-max-ziplist-size=-2 list-compress-depth=0 set-max-intset-entries=512
-        stream-node-max-entries=100 hz=10 maxmemory-samples=5 maxmemory-eviction-tenacity=10 lfu-log-factor=10
-        lfu-decay-time=1 active-expire-effort=1 latency-monitor-threshold=0 auto-aof-rewrite-percentage=100
+        stream-node-max-entries=100 hz=10 maxmemory-eviction-tenacity=10
+        active-expire-effort=1 latency-monitor-threshold=0 auto-aof-rewrite-percentage=100
     """,
     _SIZES: "hll-sparse-max-bytes=3000 stream-node-max-bytes=4096 auto-aof-rewrite-min-size=67108864",
     YesNo(): """

@@ -128,8 +128,6 @@ def view(settings: Settings) -> dict[str, str]:
     shown["appendfsync"] = settings.fsync
     shown["save"] = ""
     shown["databases"] = "16"
-    shown["maxmemory"] = "0"
-    shown["maxmemory-policy"] = "noeviction"
     return shown | {name: default for name, (_, default) in WITHOUT_EFFECT.items()}
 
 

@@ -35,6 +35,7 @@ class Store:
     def __init__(self, replica: bytes, wall_ms: Callable[[], int]) -> None:
         self.clock = HybridClock(replica, wall_ms)
         self.keyspace = Keyspace()
+        self.keyspace.local = True
         self.views: dict[int, View] = {}
         self.seen: list[Vector] = [{} for _ in range(SHARDS)]
         self.conflicts = Conflicts()
@@ -194,7 +195,7 @@ class Store:
             return at, []
         at, found, grown, self.clock.time = hear_strings(
             records, at, known, (latest_ms + 1 << COUNT_BITS) - 1, database_of(records[at]), self.clock.time,
-            *view.strings, view.entries, self.seen,
+            *view.strings, view.entries, self.seen, view.ledger,
         )  # fmt: skip
         view.size += grown
         return at, found

@@ -5,17 +5,24 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from sys import getsizeof
+from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.errors import WrongTypeError
 from raftkv.eventual.contents import PLAIN, Home
-from raftkv.eventual.shards import SHARDS
+from raftkv.eventual.shards import SHARDS, shard_of
 from raftkv.eventual.stamps import HybridClock
 from raftkv.store.keyspace import HEAP_SLACK, Database, Keyspace
 from raftkv.store.slots import key_slot
+from raftkv.store.weights import KEY_BYTES
 
 if TYPE_CHECKING:
     from raftkv.eventual.entries import Mark
+
+_STAMP_BYTES: Final = 48
+_CELL_BYTES: Final = 550
+"""Of a counter, or of what several have written, about."""
+_ENTRY_BYTES: Final = 550
 
 
 class View(Database):
@@ -52,6 +59,8 @@ class View(Database):
     def set(self, key: bytes, value: Any) -> None:
         super().set(key, value.copy() if type(value) in PLAIN else value)  # RENAME: what was there knows its own place
         self.told[key] = True
+        if self.ledger is not None:
+            self.ledger.changed.add(key)  # it may become a counter
 
     def patch(self, key: bytes, size: int, parts: list[tuple[int, bytes]]) -> int:
         length = super().patch(key, size, parts)
@@ -77,6 +86,20 @@ class View(Database):
             self._allocate()
         return self._buckets, self._expires
 
+    # ------------------------------------------------------------ memory
+    @property
+    def key_bytes(self) -> int:
+        return super().key_bytes + KEY_BYTES + _STAMP_BYTES
+
+    def weigh(self, key: bytes, value: Any, samples: int = 0) -> int:
+        """With what is known of who wrote it."""
+        size = super().weigh(key, value, samples)
+        if type(value) not in PLAIN:
+            return size + _CELL_BYTES * (type(self.entries[shard_of(key)].get(key, b"")) is not bytes)
+        marks = value.marks
+        stamps = list(map(type, marks.values())).count(bytes)
+        return size + _ENTRY_BYTES + getsizeof(marks) + _STAMP_BYTES * stamps + _CELL_BYTES * (len(marks) - stamps)
+
     # ------------------------------------------------------------ what comes from elsewhere
     def put(self, key: bytes, value: Any, at_ms: int) -> None:
         """Show this (None: nothing) with this deadline (0: none, and it may have passed) and note nothing."""
@@ -85,6 +108,12 @@ class View(Database):
             self._allocate()
         bucket = self._buckets[slot]
         before = len(bucket)
+        if self.ledger is not None:
+            self.ledger.changed.add(key)
+            if value is None:
+                self.ledger.forget(key)
+            elif value is not bucket.get(key):
+                self.ledger.stored(key, value)
         if value is None:
             bucket.pop(key, None)
             self._expires.pop(key, None)

@@ -1,4 +1,4 @@
-"""The hot path: twelve functions without state, in C where the extension could be built, else in Python.
+"""The hot path: a few functions, in C where the extension could be built, else in Python.
 
 * :func:`parse` cuts commands out of bytes;
 * :func:`scan` says what a pipeline is without making an object of any word in it;
@@ -6,6 +6,8 @@
   a database; :func:`run_each` does the same for many senders of one command each;
 * :func:`note_strings` notes for an eventual database what was written to plain strings, and :func:`hear_strings` does
   what other members have noted;
+* a :class:`Ledger` knows size and use of each key while memory is limited, :func:`weigh` what strings take, and
+  :func:`delete_keys` evicts;
 * :func:`stream_node` writes a part of a stream as Redis has it in its files;
 * :func:`take` reads the sockets of many clients, whose :class:`Seat` it keeps up to date, and :func:`answer` writes to
   them;
@@ -30,8 +32,10 @@ try:
     if os.environ.get("RAFTKV_FAST_PATH") == "python":
         raise ImportError
     from raftkv.fast._fast import (
+        Ledger,
         Seat,
         answer,
+        delete_keys,
         hear_strings,
         locate,
         murmur,
@@ -43,11 +47,13 @@ try:
         scan,
         stream_node,
         take,
+        weigh,
     )
 except ImportError:
     from raftkv.fast.plain import (
         Seat,
         answer,
+        delete_keys,
         hear_strings,
         locate,
         murmur,
@@ -60,13 +66,16 @@ except ImportError:
         stream_node,
         take,
     )
+    from raftkv.fast.plain_ledger import Ledger, weigh
 
 FORM: Final = "python" if run is plain.run else "c"
 
 __all__ = [
     "FORM",
+    "Ledger",
     "Seat",
     "answer",
+    "delete_keys",
     "hear_strings",
     "locate",
     "murmur",
@@ -78,4 +87,5 @@ __all__ = [
     "scan",
     "stream_node",
     "take",
+    "weigh",
 ]

@@ -165,6 +165,8 @@ static Outcome run_one(Run *run, Ready *one)
     one->call.key = bytes_of(&one->words[1]);
     if (!one->call.key)
         return FAILED;
+    if (run->ledger)
+        ledger_prefetch(run->ledger, one->call.key);
     if (run->awaited && one->command->writes) {
         int awaited = is_awaited(run, one);
         if (awaited) {
@@ -244,10 +246,10 @@ static Outcome run_rows(Run *run, PyObject *rows, PyObject *replies)
     return outcome;
 }
 
-enum { DATABASE_ARGUMENTS = 12 };
+enum { DATABASE_ARGUMENTS = 13 };
 
-/* What both functions end with: proto, slots, deadlines, heap, changed, told, now_ms, set_type, zset_type, room,
- * eventual, awaited. */
+/* What these functions end with: proto, slots, deadlines, heap, changed, told, now_ms, set_type, zset_type, room,
+ * eventual, awaited, ledger. */
 static int begin(Run *run, PyObject *const *args)
 {
     int beyond = 0;
@@ -270,6 +272,7 @@ static int begin(Run *run, PyObject *const *args)
     run->size_change = run->misses = 0;
     run->eventual = args[10] == Py_True;
     run->awaited = PyDict_CheckExact(args[11]) ? args[11] : NULL;
+    run->ledger = ledger_or_null(args[12]);
     replies_begin(&run->replies, (int)PyLong_AsLong(args[0]), PyLong_AsSsize_t(args[9]));
     return !PyErr_Occurred();
 }
@@ -328,12 +331,39 @@ static PyObject *run_each(PyObject *Py_UNUSED(module), PyObject *const *args, Py
     return NULL;
 }
 
+static PyObject *delete_keys(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
+{
+    Py_ssize_t done = 0;
+    Run run;
+    if (nargs != 1 + DATABASE_ARGUMENTS || !PyList_CheckExact(args[0])) {
+        PyErr_SetString(PyExc_TypeError, "delete_keys(keys, ...)");
+        return NULL;
+    }
+    if (!begin(&run, args + 1))
+        return NULL;
+    for (; usable(&run) && run.changed && done < PyList_GET_SIZE(args[0]); done++) {
+        PyObject *key = PyList_GET_ITEM(args[0], done);
+        int slot;
+        if (!is_string(key) || (run.awaited && PyDict_Contains(run.awaited, key)))
+            break;
+        if (run.ledger)
+            ledger_prefetch(run.ledger, key);
+        slot = slot_of(&(Word){PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)});
+        if (PyDict_Contains(slot_dict(&run, slot), key) && drop(&run, slot, key) != DONE)
+            break;
+    }
+    replies_free(&run.replies);
+    return PyErr_Occurred() ? NULL : Py_BuildValue("(nn)", done, run.size_change);
+}
+
 /* ---------------------------------------------------------------- module */
 static PyMethodDef FUNCTIONS[] = {
     {"parse", parse, METH_VARARGS, NULL},
     {"scan", (PyCFunction)(void (*)(void))scan, METH_FASTCALL, NULL},
     {"run", (PyCFunction)(void (*)(void))run, METH_FASTCALL, NULL},
     {"run_each", (PyCFunction)(void (*)(void))run_each, METH_FASTCALL, NULL},
+    {"delete_keys", (PyCFunction)(void (*)(void))delete_keys, METH_FASTCALL, NULL},
+    {"weigh", weigh, METH_O, NULL},
     {"note_strings", note_strings, METH_VARARGS, NULL},
     {"hear_strings", hear_strings, METH_VARARGS, NULL},
     {"stream_node", stream_node, METH_O, NULL},
@@ -382,7 +412,7 @@ PyMODINIT_FUNC PyInit__fast(void)
     crc16_begin();
     if (!constants_begin() || !commands_begin() || !(module = PyModule_Create(&MODULE)))
         return NULL;
-    if (!PyModule_AddType(module, &SeatType))
+    if (!PyModule_AddType(module, &SeatType) && !PyModule_AddType(module, &LedgerType))
         return module;
     Py_DECREF(module);
     return NULL;

@@ -1,5 +1,6 @@
 from raftkv.fast.plain import Seat as Seat
 from raftkv.fast.plain import answer as answer
+from raftkv.fast.plain import delete_keys as delete_keys
 from raftkv.fast.plain import hear_strings as hear_strings
 from raftkv.fast.plain import locate as locate
 from raftkv.fast.plain import murmur as murmur
@@ -11,3 +12,5 @@ from raftkv.fast.plain import run_each as run_each
 from raftkv.fast.plain import scan as scan
 from raftkv.fast.plain import stream_node as stream_node
 from raftkv.fast.plain import take as take
+from raftkv.fast.plain_ledger import Ledger as Ledger
+from raftkv.fast.plain_ledger import weigh as weigh

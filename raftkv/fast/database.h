@@ -9,7 +9,7 @@
 #ifndef RAFTKV_DATABASE_H
 #define RAFTKV_DATABASE_H
 
-#include "resp.h"
+#include "ledger.h"
 #include <stdint.h>
 
 enum {
@@ -29,6 +29,7 @@ typedef struct {
     char *changed;       /* SLOTS bytes; NULL: only reads are allowed */
     PyObject *told;      /* list that gets each changed key; NULL: nobody asks */
     PyObject *awaited;   /* dict of keys whose writes are UNUSUAL: somebody has to hear of each at once; NULL: none */
+    Ledger *ledger;      /* NULL: memory is not limited */
     long long now_ms;
     Py_ssize_t size_change;
     PyObject *set_type, *zset_type;
@@ -87,12 +88,21 @@ static inline long long deadline_of(const Run *run, PyObject *key)
 }
 
 /* What a key holds; NULL if it is missing. A key whose time has come is UNUSUAL. */
-static inline Outcome find(const Run *run, int slot, PyObject *key, PyObject **value)
+static inline Outcome peek(const Run *run, int slot, PyObject *key, PyObject **value)
 {
     long long deadline;
     *value = PyDict_GetItemWithError(slot_dict(run, slot), key);
     deadline = *value ? deadline_of(run, key) : 0;
     return deadline && deadline <= run->now_ms ? UNUSUAL : DONE;
+}
+
+/* The same, and the key counts as used. */
+static inline Outcome find(const Run *run, int slot, PyObject *key, PyObject **value)
+{
+    Outcome outcome = peek(run, slot, key, value);
+    if (run->ledger && *value)
+        ledger_use(run->ledger, key, !run->changed);
+    return outcome;
 }
 
 static inline int is_type(PyObject *value, const void *type) { return (const void *)Py_TYPE(value) == type; }
@@ -114,11 +124,19 @@ static inline PyObject *part_of(PyObject *owner, PyObject *name)
 
 /* ---------------------------------------------------------------- change */
 /* Should there be no memory for the list, run() sees that an exception is set. */
-static inline void mark(const Run *run, int slot, PyObject *key)
+static inline void tell(const Run *run, int slot, PyObject *key)
 {
     run->changed[slot] = 1;
     if (run->told)
         (void)PyList_Append(run->told, key);
+}
+
+/* The same of a container that was changed in place. */
+static inline void mark(const Run *run, int slot, PyObject *key)
+{
+    tell(run, slot, key);
+    if (run->ledger)
+        (void)PySet_Add(run->ledger->changed, key);
 }
 
 /* Store a value; a deadline that the key has stays. */
@@ -129,7 +147,9 @@ static inline Outcome keep(Run *run, int slot, PyObject *key, PyObject *value)
     if (PyDict_SetItem(dict, key, value))
         return FAILED;
     run->size_change += PyDict_GET_SIZE(dict) - before;
-    mark(run, slot, key);
+    tell(run, slot, key);
+    if (run->ledger)
+        ledger_stored(run->ledger, key, value);
     return DONE;
 }
 
@@ -150,7 +170,9 @@ static inline Outcome drop(Run *run, int slot, PyObject *key)
     if (PyDict_DelItem(slot_dict(run, slot), key))
         return FAILED;
     run->size_change--;
-    mark(run, slot, key);
+    tell(run, slot, key);
+    if (run->ledger)
+        ledger_forget(run->ledger, key);
     return forget_deadline(run, key);
 }
 

@@ -19,6 +19,7 @@ typedef struct {
     PyObject *entries;           /* list of SHARDS dicts: key to the stamp of its only write, or to something else */
     PyObject *seen;              /* list of SHARDS dicts: replica to its newest stamp */
     PyObject *replica;
+    Ledger *ledger;
     long long number; /* of the database */
     uint64_t time;    /* of the newest stamp */
 } Store;
@@ -243,6 +244,8 @@ static Outcome put_heard(Store *store, const Heard *heard, int slot, PyObject *s
         else if ((value = bytes_of(&heard->value)) && !PyDict_SetItem(dict, key, value) &&
                  !PyDict_SetItem(entries, key, stamp))
             outcome = DONE;
+        if (outcome == DONE && store->ledger)
+            ledger_stored(store->ledger, key, value);
     }
     *grown += PyDict_GET_SIZE(dict) - before;
     Py_XDECREF(key);
@@ -296,14 +299,15 @@ static Outcome hear_record(Store *store, PyObject *known, PyObject *record, PyOb
 
 static PyObject *hear_strings(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    PyObject *records, *known, *found;
+    PyObject *records, *known, *ledger, *found;
     Py_ssize_t at, grown = 0;
     unsigned long long time, latest;
     Store store = {0};
     Outcome outcome = DONE;
-    if (!PyArg_ParseTuple(args, "O!nOKLKOO!OO", &PyList_Type, &records, &at, &known, &latest, &store.number, &time,
-                          &store.slots, &PyDict_Type, &store.deadlines, &store.entries, &store.seen))
+    if (!PyArg_ParseTuple(args, "O!nOKLKOO!OOO", &PyList_Type, &records, &at, &known, &latest, &store.number, &time,
+                          &store.slots, &PyDict_Type, &store.deadlines, &store.entries, &store.seen, &ledger))
         return NULL;
+    store.ledger = ledger_or_null(ledger);
     store.time = time;
     found = PyList_New(0);
     if (!found)

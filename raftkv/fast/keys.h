@@ -13,7 +13,7 @@ static Outcome exists(Run *run, const Call *call)
     int found = 0;
     for (int i = 1; i < call->count; i++) {
         PyObject *key = bytes_of(&call->words[i]), *value;
-        Outcome outcome = key ? find(run, slot_of(&call->words[i]), key, &value) : FAILED;
+        Outcome outcome = key ? peek(run, slot_of(&call->words[i]), key, &value) : FAILED;
         Py_XDECREF(key);
         if (outcome != DONE)
             return outcome;
@@ -29,7 +29,7 @@ static Outcome del(Run *run, const Call *call)
         int slot = slot_of(&call->words[i]), there;
         PyObject *key = bytes_of(&call->words[i]), *value;
         /* A key whose time has come goes, too, but does not count: never UNUSUAL, for others may be gone already. */
-        Outcome outcome = key ? find(run, slot, key, &value) : FAILED;
+        Outcome outcome = key ? peek(run, slot, key, &value) : FAILED;
         there = outcome == DONE && value;
         found += there;
         if (outcome == UNUSUAL || there)
@@ -44,7 +44,7 @@ static Outcome del(Run *run, const Call *call)
 static Outcome type(Run *run, const Call *call)
 {
     PyObject *value;
-    Outcome outcome = find(run, call->slot, call->key, &value);
+    Outcome outcome = peek(run, call->slot, call->key, &value);
     if (outcome != DONE)
         return outcome;
     if (value && !PyBytes_CheckExact(value) && !PyDict_CheckExact(value) && !is_type(value, deque_type) &&
@@ -78,7 +78,7 @@ static Outcome set_deadline(Run *run, const Call *call, long long life_ms)
     if (entry && !PyDict_SetItem(run->deadlines, call->key, at) &&
         (pushed = PyObject_Vectorcall(heappush, arguments, 2, NULL)))
         outcome = DONE;
-    mark(run, call->slot, call->key);
+    tell(run, call->slot, call->key);
     Py_XDECREF(at);
     Py_XDECREF(entry);
     Py_XDECREF(pushed);
@@ -104,7 +104,7 @@ static Outcome time_left(Run *run, const Call *call, int unit_ms)
 {
     PyObject *value;
     long long deadline;
-    Outcome outcome = find(run, call->slot, call->key, &value);
+    Outcome outcome = peek(run, call->slot, call->key, &value);
     if (outcome != DONE)
         return outcome;
     deadline = value ? deadline_of(run, call->key) : 0;
@@ -122,7 +122,7 @@ static Outcome persist(Run *run, const Call *call)
     int expires = outcome == DONE && value && deadline_of(run, call->key);
     if (expires) {
         outcome = forget_deadline(run, call->key);
-        mark(run, call->slot, call->key);
+        tell(run, call->slot, call->key);
     }
     return outcome == DONE ? answer_number(run, expires) : outcome;
 }

@@ -127,6 +127,14 @@ def run_each(_rows: list[bytes], _proto: int, *_database: Any) -> tuple[list[byt
     return [], 0, 0
 
 
+def delete_keys(_keys: list[bytes], _proto: int, *_database: Any) -> tuple[int, int]:
+    """Remove keys, up to one that somebody waits for: how far it came, and by how much the number of keys grew.
+
+    This form does nothing: :meth:`raftkv.store.keyspace.Database.delete` is the definition.
+    """
+    return 0, 0
+
+
 def note_strings(
     told: dict[bytes, bool], _number: int, time: int, _replica: bytes, *_store: Any
 ) -> tuple[list[tuple[int, bytes, bytes]], dict[bytes, bool], int]:

@@ -155,7 +155,7 @@ static Outcome getex(Run *run, const Call *call)
         return set_deadline(run, call, life_ms);
     if (!lasting || !deadline_of(run, call->key))
         return DONE;
-    mark(run, call->slot, call->key);
+    tell(run, call->slot, call->key);
     return forget_deadline(run, call->key);
 }
 

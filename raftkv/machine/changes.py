@@ -31,7 +31,7 @@ class Change(NamedTuple):
     database: int
     key: bytes
     cause: bytes
-    """The name of the command in lower case, or ``expired``."""
+    """The name of the command in lower case, ``expired`` or ``evicted``."""
     kind: bytes
     """As TYPE says it; ``none``: it is gone."""
     value: bytes | None

@@ -20,7 +20,7 @@ Tell: TypeAlias = Callable[[str, bytes, int, bytes], None]
 Change: TypeAlias = tuple[int, bytes]
 """Database and key."""
 
-GENERIC, STRING, LIST, SET, HASH, ZSET, STREAM, MODULE, EXPIRED = "g$lshztdx"
+GENERIC, STRING, LIST, SET, HASH, ZSET, STREAM, MODULE, EXPIRED, EVICTED = "g$lshztdxe"
 
 _CLASSES: Final = {
     STRING: "APPEND:append GETSET:set INCRBYFLOAT:incrbyfloat SET:set SETNX:set SETRANGE:setrange "
@@ -36,6 +36,7 @@ _CLASSES: Final = {
     "ZREMRANGEBYLEX:zremrangebylex ZPOPMIN:zpopmin ZPOPMAX:zpopmax BZPOPMIN:zpopmin BZPOPMAX:zpopmax "
     "ZDIFFSTORE:zdiffstore ZINTERSTORE:zinterstore ZUNIONSTORE:zunionstore ZRANGESTORE:zrangestore GEOADD:zadd "
     "GEOSEARCHSTORE:geosearchstore GEORADIUS:georadiusstore GEORADIUSBYMEMBER:georadiusstore",
+    EVICTED: "EVICTED:evicted",
     STREAM: "XADD:xadd XDEL:xdel XTRIM:xtrim XSETID:xsetid",
     MODULE: "JSON.SET:json.set JSON.MSET:json.mset JSON.MERGE:json.merge JSON.DEL:json.del JSON.FORGET:json.del "
     "JSON.CLEAR:json.clear JSON.NUMINCRBY:json.numincrby JSON.NUMMULTBY:json.nummultby JSON.STRAPPEND:json.strappend "
@@ -108,7 +109,7 @@ class Events:
                 yield kind, event, place
             if there and name in {b"SETEX", b"PSETEX"}:
                 yield GENERIC, b"expire", place
-            if not there and event != b"del":
+            if not there and event not in {b"del", b"evicted"}:
                 yield GENERIC, b"del", place
 
     def _gone(self, place: Change) -> Iterator[tuple[str, bytes, Change]]:

@@ -17,7 +17,7 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context, Publish, Refused
 from raftkv.errors import CommandError, InvariantError
 from raftkv.fast import scan
-from raftkv.machine.alarms import Alarm, Alarms, check, first_denied
+from raftkv.machine.alarms import Alarm, Alarms, check
 from raftkv.machine.answers import Asker
 from raftkv.machine.audit import Audit
 from raftkv.machine.batch import (
@@ -38,6 +38,7 @@ from raftkv.machine.batch import (
     stamp_of,
 )
 from raftkv.machine.image import VERSION, Staging, State, encode_state
+from raftkv.machine.memory import MEMORY, Memory
 from raftkv.machine.modes import become_eventual
 from raftkv.machine.modes import check as modes_of
 from raftkv.machine.parts import Part, addressed
@@ -100,7 +101,8 @@ class StateMachine:
         """Tells this node's subscribers what scripts publish: every node runs them."""
         self.refused: Refused | None = None
         self.users = Users()
-        self.parts: dict[bytes, Part] = {USERS: self.users}
+        self.memory = Memory(self.runner)
+        self.parts: dict[bytes, Part] = {USERS: self.users, MEMORY: self.memory}
         self._answers_all = answers_all
         self._prepared: dict[int, tuple[bytes, Sequence[Sequence[Asker]]]] = {}
 
@@ -136,6 +138,7 @@ class StateMachine:
         self.index = self.watches.index = self.waiting.index = index
         self.stamp_ms = max(self.stamp_ms, stamp_of(entry))
         self.keyspace.now_ms = self.stamp_ms
+        self.keyspace.local = False
         self._pass_time()
         prepared = self._prepared.pop(id(entry), None)
         known = prepared[1] if prepared is not None and prepared[0] is entry else None
@@ -143,6 +146,7 @@ class StateMachine:
         answers = self._answers_all or bool(self._prepared)
         gate = None if self.refusal is None and not self.runner.observers else self.runner
         context = Context(self.keyspace, 0, index, None, gate, entry[1], self.publish, self.refused)
+        context.full = self.runner.full
         if self.runner.serve is not None:
             self.runner.serve(context)  # whose key has expired
         results: list[GroupResult] = []
@@ -244,8 +248,9 @@ class StateMachine:
         return len(self.eventual)
 
     def _run_transaction(self, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
-        if self.refusal is not None and first_denied(commands):
-            return CommandError(f"Transaction discarded because of: {self.refusal}", code="EXECABORT")
+        aborted = self.runner.abort(commands)
+        if aborted is not None:
+            return aborted
         if not all(map(self.watches.unchanged, group.watches)):
             return NIL_ARRAY
         replies: list[Reply] = []
@@ -302,6 +307,7 @@ class StateMachine:
         """
         self.keyspace.now_ms = max(self.stamp_ms, now_ms)
         self.keyspace.met_ms = 0
+        self.keyspace.local = True
         return Context(
             self.keyspace, 0, self.index, rng, None if self.refusal is None else self.runner, refused=self.refused
         )

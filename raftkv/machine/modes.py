@@ -31,6 +31,9 @@ class Elsewhere(Database):
         msg = "this database is eventual: it cannot be used together with a linearizable one, in a transaction or otherwise"
         raise CommandError(msg)
 
+    def peek(self, key: bytes) -> Any:
+        return self.get(key)
+
     def run(self, _data: Buffer, at: int, _most: int, _proto: int, *, writes: bool) -> tuple[int, int, int, bytes]:  # noqa: ARG002 -- as its base
         return at, 0, 0, b""
 

@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftkv.commands.registry import TABLE, Argv, Context, lookup
-from raftkv.errors import CommandError, InvariantError
+from raftkv.errors import CommandError, InvariantError, OutOfMemoryError
 from raftkv.fast import parse
-from raftkv.machine.alarms import takes_space
+from raftkv.machine.alarms import first_denied, takes_space
 from raftkv.machine.answers import Answered, Apart, Asker, encoded
 from raftkv.machine.watches import Listener
 from raftkv.protocol.replies import Reply
@@ -49,6 +49,8 @@ class Runner:
     def __init__(self) -> None:
         self.refusal: CommandError | None = None
         """The answer to commands that may take space, while an alarm stands against them."""
+        self.full = False
+        """Memory is: the same commands are refused, unless their context says otherwise."""
         self.refuse(None)
         self.observers: Sequence[Observer] = ()
         """Without any, no command pays for there being such a thing."""
@@ -61,12 +63,25 @@ class Runner:
         Without one the hot path pays nothing for there being such a thing: its table is changed instead.
         """
         self.refusal = refusal
+        self._open = refusal is None and not self.full
         self._direct = {
             name: (command.function, command.arity)
             for name, command in TABLE.items()
-            if command.scope == "data" and not command.subcommands and (refusal is None or not takes_space(command))
+            if command.scope == "data" and not command.subcommands and (self._open or not takes_space(command))
         }
         """Commands without sub-commands by the usual spellings of their names: one look-up on the hot path."""
+
+    def fill(self, *, full: bool) -> None:
+        """Say whether memory is full."""
+        if full != self.full:
+            self.full = full
+            self.refuse(self.refusal)
+
+    def abort(self, commands: Sequence[Argv]) -> CommandError | None:
+        """The answer to a transaction of which a command would be refused."""
+        if self._open or not first_denied(commands):
+            return None
+        return CommandError(f"Transaction discarded because of: {self.refusal or OutOfMemoryError()}", code="EXECABORT")
 
     # ------------------------------------------------------------ one by one
     def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
@@ -118,6 +133,8 @@ class Runner:
         command = lookup(argv)
         if self.refusal is not None and takes_space(command):
             return self.refusal
+        if context.full and takes_space(command):
+            return OutOfMemoryError()
         if command.scope == "data":
             return command.function(context, argv)
         return CommandError(f"'{command.full_name.lower()}' cannot be part of a replicated batch")
@@ -137,7 +154,7 @@ class Runner:
         together = 1
         parts: list[bytes] = []
         errors: list[tuple[Argv, Reply]] = []
-        quick = self.refusal is None and not (self.observers and writes and self._is_observed(raw))
+        quick = not writes or (self._open and not (self.observers and self._is_observed(raw)))
         while count:
             if quick:
                 wanted = proto if size <= room else 0
@@ -172,7 +189,7 @@ class Runner:
         self, context: Context, rows: list[bytes], proto: int, *, writes: bool = True
     ) -> tuple[list[bytes], int]:
         """The replies to senders of one command each, up to the first that needs :meth:`answer`; how many are nil."""
-        if self.refusal is not None or (writes and self.observers):
+        if writes and (self.observers or not self._open):
             return [], 0
         return context.db.run_each(rows, proto, writes=writes)
 

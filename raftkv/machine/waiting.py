@@ -269,11 +269,12 @@ class Waiting:
     def _bring_back(self, context: Context, wait: Wait) -> None:
         """As if nobody had taken it, as far as that is possible now."""
         before, context.db_index = context.db_index, wait.database
+        full, context.full = context.full, False  # an element must not be lost for want of memory
         for argv in wait.undo:
             (reply,) = self._runner.run_together(context, (argv,))
             if not reply or isinstance(reply, CommandError):
                 break  # something else is at that key now
-        context.db_index = before
+        context.db_index, context.full = before, full
         if wait.run is not None:
             self._sessions.forget(wait.run)
 

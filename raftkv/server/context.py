@@ -14,6 +14,7 @@ from raftkv.server.access import Guard, Registrar
 from raftkv.server.clients import Accounting, Client, ClientRegistry
 from raftkv.server.disk import Archiver, Backups, DiskState, Saves
 from raftkv.server.feed import Feed
+from raftkv.server.memory import Budget
 from raftkv.server.pubsub import PubSub
 from raftkv.server.replicas import Replicas
 from raftkv.server.telemetry import Metrics, ProcessUsage, Progress, Slowlog, Statistics
@@ -68,6 +69,8 @@ class Node(Protocol):
         """The disk that holds the data directory."""
         ...
 
+    memory: Budget
+    """What the data takes, and may take."""
     backups: Backups
     """Snapshots that are being read by backups."""
     archiver: Archiver | None

@@ -24,6 +24,7 @@ from raftkv.server.connections import Connection, Door, Feeder, Inlet, Routing
 from raftkv.server.disk import Backups, Disk, DiskCare, DiskState, Replay, Saves, end_soon, make_archiver
 from raftkv.server.feed import Feed, Past
 from raftkv.server.http import HttpServer, make_app
+from raftkv.server.memory import MEMORY_MARK, Budget, MemoryKeeper, memory_available
 from raftkv.server.pubsub import CHANNELS_MARK, Notifications, Others, PubSub
 from raftkv.server.reads import Readers
 from raftkv.server.replica import make_replica
@@ -136,6 +137,7 @@ class ServerNode:
             self.routing.decide,
         )  # fmt: skip
         self._replay = Replay(recovery, raft, machine, self.log)
+        self._make_budget(rng)
         self.eventual = None if eventual is None else self._make_eventual(eventual)
         self._hear()
 
@@ -160,6 +162,12 @@ class ServerNode:
             self.run_id, raft, machine, clock, self.log, self._views, self.settings.redis_replica_json
         )
         self.archiver = make_archiver(settings, raft, clock, self.log, loop.call_soon_threadsafe)
+
+    def _make_budget(self, rng: Random) -> None:
+        self.memory = Budget(self.settings, self.machine, self._views, memory_available(), rng)
+        self._keeper = MemoryKeeper(
+            self.memory, self.machine.memory, self.raft, self._proposer, self._ticker, self.clock.monotonic, self.log
+        )
 
     def _hear(self) -> None:
         """Of what happens in the layers below."""
@@ -257,6 +265,7 @@ class ServerNode:
         self._replay.step()
         self.registrar.step()
         self._ticker.step()
+        self._keeper.step()
         self._waiting.step()
         self.feed.step(now)
         if self.eventual is not None:
@@ -281,6 +290,7 @@ class ServerNode:
         )
         self.raft.on_link.append(made.on_link)
         self.calls.part = made.part
+        made.is_full = self._keeper.is_full_here
         made.publish = self.pubsub.published
         return made
 
@@ -318,6 +328,8 @@ class ServerNode:
         elif data[:1] == EVENTUAL_MARK:
             if self.eventual is not None:
                 self.eventual.on_message(peer, data)
+        elif data[:1] == MEMORY_MARK:
+            self._keeper.on_message(peer, data)
         elif data[:1] == WAITS_MARK:
             self._waiting.teller.on_message(data)
         else:
@@ -424,6 +436,7 @@ class ServerNode:
         self.metrics.reset()
         self.clients.reset_counters()
         self.account.hits = self.account.misses = 0
+        self.machine.memory.evicted_keys = self.memory.peak = 0
 
     def process_usage(self) -> ProcessUsage:
         return read_process_usage()

@@ -18,6 +18,7 @@ from raftkv.consensus.node import RaftNode
 from raftkv.offline.repair import known_members
 from raftkv.server.access import KNOWS_USERS
 from raftkv.server.disk import Disk
+from raftkv.server.memory import MEMORY_REPORTS
 from raftkv.server.pubsub import CHANNELS
 from raftkv.server.telemetry import logs
 from raftkv.server.writes import PARTING
@@ -38,7 +39,7 @@ def make_replica(settings: Settings, directory: DataDirectory, clock: Clock, dis
         known |= known_members(directory)
     me = Introduction(
         settings.cluster_id, settings.node_id, boot_id, settings.advertise, settings.http_listen,
-        settings.peer_advertise, directory.disk_id, directory.repairs, (CHANNELS, PARTING, KNOWS_USERS),
+        settings.peer_advertise, directory.disk_id, directory.repairs, (CHANNELS, PARTING, KNOWS_USERS, MEMORY_REPORTS),
     )  # fmt: skip
     minimum_s = settings.election_timeout_ms / 1000
     return RaftNode(

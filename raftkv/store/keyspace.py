@@ -27,16 +27,18 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias
 from raftkv.documents.document import Document
 from raftkv.documents.indexes import Collections
 from raftkv.errors import CommandError, WrongTypeError
-from raftkv.fast import patch, run, run_each
+from raftkv.fast import Ledger, delete_keys, patch, run, run_each, weigh
 from raftkv.store.kinds import kind_of
 from raftkv.store.library import Library
 from raftkv.store.sets import IndexedSet
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.store.stream import Stream
+from raftkv.store.weights import KEY_BYTES, NOTE_BYTES, weight_of
 from raftkv.store.zset import ZSet
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from random import Random
 
     from raftkv.fast.plain import Buffer
 
@@ -69,6 +71,13 @@ def copy_value(value: Any) -> Any:
     return value if type(value) is bytes else value.copy()
 
 
+def _empty_like(ledger: Ledger) -> Ledger:
+    made = Ledger(ledger.now_ms)
+    made.now_ms, made.by_frequency = ledger.now_ms, ledger.by_frequency
+    made.log_factor, made.decay_ms = ledger.log_factor, ledger.decay_ms
+    return made
+
+
 class Database:
     """One numbered database. Keys and values are ``bytes``; containers never stay empty, but for streams.
 
@@ -78,7 +87,7 @@ class Database:
     eventual: ClassVar[bool] = False
     """It has to know more of some commands than which keys they have changed."""
 
-    __slots__ = ("_buckets", "_dirty", "_expires", "_heap", "_keyspace", "awaited", "collections", "size", "watched")
+    __slots__ = ("_buckets", "_dirty", "_expires", "_heap", "_keyspace", "awaited", "collections", "ledger", "size", "watched")
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
@@ -94,6 +103,8 @@ class Database:
         other keys pay nothing for that. None: nobody waits for any key of this database."""
         self.collections: Collections | None = None
         """Indexes over its documents, which hear of each changed key; None while there are none."""
+        self.ledger: Ledger | None = None
+        """Sizes and uses of keys on this node (:mod:`raftkv.store.usage`); None: nobody asks."""
 
     # ---------------------------------------------------------------- look-up
     def get(self, key: bytes) -> Any:
@@ -108,7 +119,15 @@ class Database:
             if at_ms is not None and at_ms <= self._keyspace.now_ms:
                 self._keyspace.meet(at_ms)
                 return None
+        if self.ledger is not None:
+            self.ledger.use(key, self._keyspace.local)
         return value
+
+    def peek(self, key: bytes) -> Any:
+        """:meth:`get` that is no use of the key."""
+        if self.ledger is None:
+            return self.get(key)
+        return self.raw(key) if self._alive(key) else None
 
     def typed(self, key: bytes, kind: type[Any]) -> Any:
         """The value if it is of ``kind`` (bytes, deque, dict, IndexedSet, ZSet, Stream), None if missing.
@@ -121,7 +140,7 @@ class Database:
         return value
 
     def __contains__(self, key: bytes) -> bool:
-        return self.get(key) is not None
+        return self.peek(key) is not None
 
     def run(self, data: Buffer, at: int, most: int, proto: int, *, writes: bool) -> tuple[int, int, int, bytes]:
         """Let :func:`raftkv.fast.run` do up to ``most`` commands from ``at`` on, until one is unusual.
@@ -150,7 +169,7 @@ class Database:
             self._buckets or _NO_KEYS, self._expires, self._heap, self._dirty if writes else None,
             None if self.watched is None and self.collections is None else told,
             self._keyspace.now_ms, IndexedSet, ZSet, REPLIES_ENOUGH, self.eventual,
-            self.awaited,
+            self.awaited, self.ledger,
         )  # fmt: skip
 
     def _grown(self, keys: int, told: list[bytes]) -> None:
@@ -175,6 +194,9 @@ class Database:
 
     def touch(self, key: bytes) -> None:
         """Say that the value (or the expiry) at ``key`` was changed in place."""
+        if self.ledger is not None:
+            self.ledger.use(key, False)
+            self.ledger.changed.add(key)
         self._dirty[key_slot(key)] = 1
         if self.collections is not None:
             self.collections.note_each((key,), self.raw)
@@ -194,6 +216,8 @@ class Database:
         if key not in bucket:
             self.size += 1
         bucket[key] = value
+        if self.ledger is not None:
+            self.ledger.stored(key, value)
         self._dirty[slot] = 1
         if self.collections is not None:
             self.collections.note_each((key,), self.raw)
@@ -231,9 +255,22 @@ class Database:
         if not self.size or self._buckets[key_slot(key)].pop(key, None) is None:
             return False
         self.size -= 1
+        if self.ledger is not None:
+            self.ledger.forget(key)
         at_ms = self._expires.pop(key, None)
         self.touch(key)
         return at_ms is None or at_ms > self._keyspace.now_ms
+
+    def delete_all(self, keys: list[bytes]) -> int:
+        """Remove many keys; how many were there, expired or not."""
+        before = self.size
+        if before:
+            told: list[bytes] = []
+            done, grown = delete_keys(keys, 0, *self._parts(told, writes=True))
+            self._grown(grown, told)
+            for key in keys[done:]:
+                self.delete(key)
+        return before - self.size
 
     def store(self, key: bytes, container: Any) -> None:
         """Store a container without expiry, or delete the key when the container is empty."""
@@ -312,6 +349,24 @@ class Database:
         """Key to expiry in ms since the epoch. Read only."""
         return self._expires
 
+    def draw_expiring(self, count: int, rng: Random) -> list[bytes]:
+        """About so many keys that have an expiry, by chance; all if there are no more."""
+        expires, heap = self._expires, self._heap
+        if count >= len(expires):
+            return list(expires)
+        drawn = rng.choices(heap, k=count * len(heap) // len(expires))
+        return [key for at_ms, key in drawn if expires.get(key) == at_ms]
+
+    # ---------------------------------------------------------------- memory
+    @property
+    def key_bytes(self) -> int:
+        """What it takes to find a key."""
+        return KEY_BYTES if self.ledger is None else KEY_BYTES + NOTE_BYTES
+
+    def weigh(self, key: bytes, value: Any, samples: int = 0) -> int:
+        """What a key and its value take besides, in this process (:mod:`raftkv.store.weights`)."""
+        return weigh((key,)) + weight_of(value).measure(value, samples)
+
     # ---------------------------------------------------------------- iteration
     def keys(self) -> Iterator[bytes]:
         """All live keys, slot by slot, in insertion order within a slot."""
@@ -373,6 +428,7 @@ class Database:
         if not self._buckets:
             return
         self.mark_all()
+        ledger = None if self.ledger is None else _empty_like(self.ledger)
         while self.release(SLOTS_A_STEP):
             pass
         if self.collections is not None:
@@ -381,6 +437,7 @@ class Database:
         self._expires = {}
         self._heap = []
         self.size = 0
+        self.ledger = ledger
 
     def restore(self, slot: int, items: Iterable[tuple[bytes, Any]]) -> None:
         """Append keys that are known to be new and of ``slot``, without expiry (loading a snapshot)."""
@@ -403,6 +460,7 @@ class Database:
 
         To free a million keys at once takes tenths of a second.
         """
+        self.ledger = None
         expired = min(len(self._heap), len(self._expires), EXPIRIES_PER_SLOT * limit)
         for _ in range(expired):
             self._expires.popitem()
@@ -415,12 +473,14 @@ class Database:
 class Keyspace:
     """The sixteen databases and the time that they see, and what clients run on them."""
 
-    __slots__ = ("databases", "has_documents", "has_streams", "library", "met_ms", "now_ms")
+    __slots__ = ("databases", "has_documents", "has_streams", "library", "local", "met_ms", "now_ms")
 
     def __init__(self) -> None:
         self.now_ms = 0
         self.met_ms = 0
         """The latest deadline that a look-up found to be over, since this was last set to 0."""
+        self.local = False
+        """The commands that run now do so on this node alone: they may show what only this node knows."""
         self.has_streams = False
         """There may be streams, which older nodes cannot read: snapshots say so by their version. It stays when all are gone."""
         self.has_documents = False

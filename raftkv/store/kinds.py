@@ -1,7 +1,8 @@
 """The types of values, each declared once: what snapshots and digests have to know of it.
 
 What else depends on the type has a row for each of them, too: RDB files (:mod:`raftkv.store.rdb`), OBJECT and MEMORY
-(:mod:`raftkv.commands.introspection`), commands that make a key again (:mod:`raftkv.store.rebuild`).
+(:mod:`raftkv.commands.introspection`), commands that make a key again (:mod:`raftkv.store.rebuild`), the memory that it
+takes (:mod:`raftkv.store.weights`).
 """
 
 from __future__ import annotations

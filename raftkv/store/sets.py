@@ -37,6 +37,10 @@ class IndexedSet:
             made._positions.update(islice(numbered, STEP))
         return made
 
+    def frame(self) -> list[object]:
+        """The objects that it is made of, without members and numbers."""
+        return [self, self._members, self._positions]
+
     def copy(self) -> IndexedSet:
         """An independent set with the same members in the same order."""
         made = IndexedSet()

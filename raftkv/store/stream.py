@@ -245,6 +245,10 @@ class Stream:
         for block in self.blocks:
             yield from block.entries(0, block.live)
 
+    def frame(self) -> list[object]:
+        """The objects that it is made of, without blocks and groups."""
+        return [self, self.blocks, self._counts, self.groups]
+
     def memory(self) -> int:
         """About how many bytes it takes, by what is in it: the same on every replica."""
         blocks = sum([len(block.rows) + len(block.data) for block in self.blocks])

@@ -141,6 +141,10 @@ class _OrderedIndex:
         self._counts: _Counts | None = None
         """Built by the first question about ranks after a chunk came or went."""
 
+    def frame(self) -> list[object]:
+        """The objects that it is made of, without members."""
+        return [self, self._scores, self._members, self._lasts, *self._scores, *self._members, *self._lasts]
+
     # ---------------------------------------------------------------- change
     def insert(self, score: float, member: bytes) -> None:
         """Add an entry that is not there."""
@@ -290,6 +294,10 @@ class ZSet:
         pairs = scores.items() if isinstance(scores, Mapping) else scores
         self._scores: dict[bytes, float] = {member: score + 0.0 for member, score in pairs}
         self._index: _OrderedIndex | None = None
+
+    def frame(self) -> list[object]:
+        """The objects that it is made of, without members and scores."""
+        return [self, self._scores, *(() if self._index is None else self._index.frame())]
 
     def copy(self) -> ZSet:
         """An independent set with the same contents."""

@@ -61,6 +61,7 @@ from raftkv.machine.batch import (
     plain,
 )
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.memory import evicting, filling, setting
 from raftkv.machine.modes import modes_group
 from raftkv.machine.summary import StateSummary
 from raftkv.machine.users import Roster, change_group
@@ -269,6 +270,7 @@ def read_snapshot(path: Path) -> Any:
     scripts, functions = machine.keyspace.library.state()
     found = {
         "eventual": list(machine.eventual), "waiting": waiting, "users": _users(machine.users.roster),
+        "memory": {name.decode(): value.decode() for name, value in machine.memory.settings.items()}, "full": machine.memory.full,
         "indexes": [b" ".join(words).decode() for words in index_commands(machine.keyspace[0])],
         "scripts": [[name.decode(), text.decode(), passes] for name, text, passes in scripts],
         "functions": [[name.decode(), text.decode()] for name, text in functions],
@@ -376,6 +378,8 @@ def current() -> Iterator[tuple[str, Any]]:
         f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-{raftkv.store.dump.VERSION}",
         lambda path: write_snapshot(path, room, together(*(row.encode().split() for row in DOCUMENTS))),
     )
+    memory = (evicting(0, [b"text", b"binary"], 0, expiring=True), setting({"maxmemory": "75%"}), filling(full=True))
+    yield "snapshot-1-state-5-memory", lambda path: write_snapshot(path, *memory)
     kinds = ("1", "1-log", "1-moving", "1-without-disk", str(persistence.directory.FORMAT_VERSION), "2-aside")
     for kind in kinds:
         yield f"identity-{kind}", lambda path, one=kind: write_identity(path, one)

@@ -98,9 +98,11 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
     "pubsub": frozenset({"clients"}),
     "feed": frozenset({"clients"}),
     "tracking": frozenset({"clients"}),
+    "memory": frozenset({"telemetry", "writes"}),
     "context": frozenset(
         {
             "access",
+            "memory",
             "feed",
             "tracking",
             "telemetry",
@@ -116,7 +118,7 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
     "commands": frozenset({"access", "telemetry", "clients", "disk", "eventual", "pubsub", "context"}),
     "connections": frozenset({"access", "telemetry", "clients", "writes", "waits", "reads", "context", "commands"}),
     "http": frozenset({"telemetry", "disk", "context", "commands"}),
-    "replica": frozenset({"access", "telemetry", "disk", "pubsub", "writes"}),
+    "replica": frozenset({"access", "telemetry", "disk", "pubsub", "writes", "memory"}),
     "node": frozenset(
         {
             "telemetry",
@@ -130,6 +132,7 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
             "pubsub",
             "tracking",
             "feed",
+            "memory",
             "commands",
             "connections",
             "http",

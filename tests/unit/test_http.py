@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from dataclasses import replace
+from random import Random
 from types import SimpleNamespace
 
 import aiohttp
@@ -15,12 +16,14 @@ from raftkv.clock import SystemClock
 from raftkv.config import ConfigError, Secret, Settings
 from raftkv.errors import NoLeaderError
 from raftkv.machine.alarms import Alarms
+from raftkv.machine.machine import StateMachine
 from raftkv.replicator import ReplicationStatus
 from raftkv.server import http
 from raftkv.server.clients.registry import ClientRegistry
 from raftkv.server.disk.state import DiskState
 from raftkv.server.http import app as app_module
 from raftkv.server.http import server as server_module
+from raftkv.server.memory import Budget
 from raftkv.server.telemetry.counters import Metrics
 from raftkv.server.telemetry.progress import Progress
 from raftkv.store.keyspace import Keyspace
@@ -61,7 +64,8 @@ def node():
     recovery.end()
     return SimpleNamespace(
         settings=Settings(requirepass=Secret("hunter2"), peer_secret=Secret("swordfish")),
-        clock=clock, replicator=ScriptedReplicator(), machine=SimpleNamespace(keyspace=Keyspace(), alarms=Alarms()),
+        clock=clock, replicator=ScriptedReplicator(), machine=SimpleNamespace(keyspace=Keyspace(), alarms=Alarms(), memory=StateMachine().memory),
+        memory=Budget(Settings(), StateMachine(), dict, 1 << 30, Random(1)),
         clients=ClientRegistry(), metrics=Metrics(), disk=DiskState(), started=clock.monotonic(),
         recovery=recovery, archiver=None, eventual=None,
     )  # fmt: skip

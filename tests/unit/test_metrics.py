@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from random import Random
 from threading import Thread
 from types import SimpleNamespace
 
@@ -14,12 +15,15 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.commands.registry import Command
+from raftkv.config import Settings
 from raftkv.machine.alarms import Alarms
+from raftkv.machine.machine import StateMachine
 from raftkv.replicator import PeerStatus, ReplicationStatus
 from raftkv.server.clients.registry import ClientRegistry
 from raftkv.server.disk.archiver import ArchiveState
 from raftkv.server.disk.state import DiskState
 from raftkv.server.http.exposition import METRICS, make_registry, metrics_table
+from raftkv.server.memory import Budget
 from raftkv.server.telemetry.counters import (
     ERROR_CODES_MAX,
     LATENCY_BOUNDS_S,
@@ -63,7 +67,8 @@ def node():
     keyspace[0].set_expiry(b"a", 5)
     keyspace[3].set(b"b", b"1")
     return SimpleNamespace(
-        metrics=Metrics(), replicator=FakeReplicator(), machine=SimpleNamespace(keyspace=keyspace, alarms=Alarms()), disk=DiskState(),
+        metrics=Metrics(), replicator=FakeReplicator(), machine=SimpleNamespace(keyspace=keyspace, alarms=Alarms(), memory=StateMachine().memory),
+        memory=Budget(Settings(), StateMachine(), dict, 1 << 30, Random(1)), disk=DiskState(),
         clients=ClientRegistry(), archiver=None, eventual=None, clock=SimpleNamespace(monotonic=lambda: 12.5), started=2.0,
         recovery=SimpleNamespace(seconds={"log": 0.5, "snapshot": 1.5}),
     )  # fmt: skip

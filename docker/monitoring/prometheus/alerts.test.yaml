@@ -144,6 +144,22 @@ tests:
           - {labels: '{alertname="RaftkvArchiveFails", instance="n2"}', value: 1}
           - {labels: '{alertname="RaftkvArchiveBehind", instance="n2"}', value: 1}
 
+  - name: a store is full, and a cache is as full as it should be
+    interval: 1m
+    input_series:
+      - {series: 'raftkv_memory_full{job="store", instance="n1"}', values: 1x10}
+      - {series: 'raftkv_memory_warning{job="store", instance="n1"}', values: 1x10}
+      - {series: 'raftkv_memory_limit_bytes{job="store", instance="n1", policy="noeviction"}', values: 1000x10}
+      - {series: 'raftkv_memory_full{job="cache", instance="n1"}', values: 0x10}
+      - {series: 'raftkv_memory_warning{job="cache", instance="n1"}', values: 1x10}
+      - {series: 'raftkv_memory_limit_bytes{job="cache", instance="n1", policy="allkeys-lru"}', values: 1000x10}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="RaftkvMemoryFull", job="store"}', value: 1}
+          - {labels: '{alertname="RaftkvMemoryFillsUp", job="store"}', value: 1}
+
   - name: n1 is cut off from n2, whose clock is far ahead
     interval: 15s
     input_series:

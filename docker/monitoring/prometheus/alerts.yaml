@@ -122,6 +122,24 @@ groups:
           summary: "The archive of {{ $labels.instance }} of {{ $labels.job }} is {{ $value | humanizeDuration }} behind"
           remedy: "The disk of archive_dir is too slow, or archive_file_s is above five minutes: then raise this limit."
 
+  - name: raftkv-memory
+    rules:
+      - alert: RaftkvMemoryFull
+        expr: max by (job) (raftkv_memory_full) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} refuses writes: its data is above maxmemory"
+          remedy: "Delete keys, raise maxmemory, or choose a maxmemory-policy that may evict them (CONFIG SET, at any node)."
+
+      - alert: RaftkvMemoryFillsUp
+        expr: raftkv_memory_warning == 1 unless on (job, instance) raftkv_memory_limit_bytes{policy=~"allkeys-.*"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The data of {{ $labels.instance }} of {{ $labels.job }} is above memory_warning_threshold"
+          remedy: "Writes are refused at maxmemory when no key may be evicted. Delete keys, or raise maxmemory."
+
   - name: raftkv-eventual
     rules:
       - alert: RaftkvEventualBehind

@@ -97,7 +97,7 @@ def client_no_evict(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("CLIENT NO-TOUCH", arity=3, flags=_OWN, group="connection", since="7.2.0", scope="server", syntax="<ON | OFF>",
-         summary="Do not count reads as use of a key; accepted, as raftkv does not count it.")  # fmt: skip
+         summary="Do not count reads as use of a key; accepted, and without effect.")  # fmt: skip
 def client_no_touch(_context: ServerContext, argv: Argv) -> Reply:
     on_off(argv[2])
     return OK

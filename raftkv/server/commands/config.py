@@ -1,10 +1,13 @@
 """CONFIG: the settings of this node, in the names and forms that Redis' tools ask for.
 
 Names, checks and texts are those of :mod:`raftkv.config`. A change holds for this node until it stops: the file
-and the environment it was started with stay as they are. Secrets are never shown, set or not.
+and the environment it was started with stay as they are. Secrets are never shown, set or not. The settings of
+memory are the exception (:mod:`raftkv.server.commands.memory_settings`).
 """
 
 from __future__ import annotations
+
+from collections.abc import Awaitable
 
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.registry import Argv, command
@@ -12,6 +15,7 @@ from raftkv.config import SETTINGS, WITHOUT_EFFECT, Settings, change_all, view
 from raftkv.errors import CommandError, ConfigError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.commands.common import declare_help
+from raftkv.server.commands.memory_settings import changes_nothing, is_shared, share, shared_values, shared_view
 from raftkv.server.context import ServerContext
 
 _FLAGS = "admin noscript loading stale"
@@ -25,7 +29,7 @@ def config_get(context: ServerContext, argv: Argv) -> Reply:
     secret = {one.config_name for one in SETTINGS.values() if one.secret}
     return {
         name.encode(): b"" if name in secret else value.encode()
-        for name, value in view(context.node.settings).items()
+        for name, value in (view(context.node.settings) | shared_view(context.node)).items()
         if any(match(name.encode()) for match in matches)
     }
 
@@ -45,20 +49,30 @@ def _is_what_is_fixed(settings: Settings, name: str, value: str) -> bool:
 
 
 @command("CONFIG SET", arity=-4, flags=_FLAGS, group="server", since="2.0.0", scope="server",
-         syntax="parameter value [parameter value ...]", summary="Change settings of this node until it stops.",
+         syntax="parameter value [parameter value ...]", summary="Change settings of this node until it stops; those of memory, of the cluster for good.",
          complexity="O(N) with N the number of settings given")  # fmt: skip
-def config_set(context: ServerContext, argv: Argv) -> Reply:
+def config_set(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     if len(argv) % 2:
         raise CommandError("wrong number of arguments for 'config|set' command")
     words = [word.decode("utf-8", "replace") for word in argv[2:]]
     pairs = list(zip(words[::2], words[1::2], strict=True))
     settings = context.node.settings
-    changes = [pair for pair in pairs if not _is_what_is_fixed(settings, *pair)]
+    changes = [pair for pair in pairs if not (is_shared(pair[0]) or _is_what_is_fixed(settings, *pair))]
     try:
         settings = change_all(settings, changes)
+        shared = shared_values(context.node, [pair for pair in pairs if is_shared(pair[0])])
     except ConfigError as error:
         raise CommandError(error.message) from None
+    if shared and (context.may_block or not changes_nothing(context.node, shared)):
+        return _set_for_all(context, shared, changes)
     context.node.change_settings(settings)
+    return OK
+
+
+async def _set_for_all(context: ServerContext, shared: dict[str, str], own: list[tuple[str, str]]) -> Reply:
+    """First what may fail."""
+    await share(context.node, shared)
+    context.node.change_settings(change_all(context.node.settings, own))
     return OK
 
 

@@ -71,22 +71,27 @@ def _clients(node: Node, _status: ReplicationStatus) -> Fields:
 
 
 def _memory(node: Node, _status: ReplicationStatus) -> Fields:
-    """``used_memory`` is the resident size: Python's allocator keeps no count of its own."""
-    usage = node.process_usage()
-    peak_percent = 100 * usage.rss_bytes / usage.rss_peak_bytes if usage.rss_peak_bytes else 0.0
+    """``used_memory`` is what ``maxmemory`` is compared with; while nothing is counted, the resident size."""
+    usage, budget = node.process_usage(), node.memory
+    budget.look(int(1000 * node.clock.monotonic()))
+    used, peak = (budget.used, budget.peak) if budget.counts else (usage.rss_bytes, usage.rss_peak_bytes)
+    peak_percent = 100 * used / peak if peak else 0.0
     return {
-        "used_memory": usage.rss_bytes,
-        "used_memory_human": human_bytes(usage.rss_bytes),
+        "used_memory": used,
+        "used_memory_human": human_bytes(used),
         "used_memory_rss": usage.rss_bytes,
         "used_memory_rss_human": human_bytes(usage.rss_bytes),
-        "used_memory_peak": usage.rss_peak_bytes,
-        "used_memory_peak_human": human_bytes(usage.rss_peak_bytes),
+        "used_memory_peak": peak,
+        "used_memory_peak_human": human_bytes(peak),
         "used_memory_peak_perc": f"{peak_percent:.2f}%",
         "total_system_memory": usage.system_memory_bytes,
         "total_system_memory_human": human_bytes(usage.system_memory_bytes),
-        "maxmemory": 0,
-        "maxmemory_human": "0B",
-        "maxmemory_policy": "noeviction",
+        "maxmemory": budget.limit,
+        "maxmemory_human": human_bytes(budget.limit),
+        "maxmemory_policy": budget.settings.maxmemory_policy,
+        "memory_available": budget.available,
+        "memory_warning": int(budget.warns),
+        "memory_full": int(node.machine.memory.full),
         "mem_clients_normal": sum(sum(client.buffers()) for client in node.clients),
     }
 
@@ -173,7 +178,7 @@ def _stats(node: Node, _status: ReplicationStatus) -> Fields:
         "instantaneous_output_kbps": f"{statistics.output_kbps:.2f}",
         "rejected_connections": node.clients.total_rejected,
         "expired_keys": statistics.expired_keys,
-        "evicted_keys": 0,
+        "evicted_keys": node.machine.memory.evicted_keys,
         "keyspace_hits": statistics.keyspace_hits,
         "keyspace_misses": statistics.keyspace_misses,
         "pubsub_channels": len(node.pubsub.channels(CHANNEL)),

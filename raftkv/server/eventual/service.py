@@ -94,6 +94,8 @@ class EventualDatabases:
         self._early: list[_Early] = []
         self.publish: Publish | None = None
         """Tells all subscribers what scripts publish: only this node runs them."""
+        self.is_full: Callable[[], bool] = bool
+        """Whether commands that may take memory are refused now."""
         self.store = saved.store
         self.exchange = Exchange(self.store, self._send, self._records_came, _limits(settings))
         self.runner = EventualRunner(self.store, self.exchange.publish, strict=settings.eventual_strict)
@@ -252,6 +254,7 @@ class EventualDatabases:
 
     def _run_all(self) -> None:
         started = self._clock.monotonic()
+        self.runner.fill(full=self.is_full())
         crowds, self._singles = self._singles, []
         parts = started < self._parts_until
         for singles in crowds:
@@ -273,8 +276,9 @@ class EventualDatabases:
         keyspace = self.store.keyspace
         keyspace.now_ms = self.store.clock.now_ms
         return Context(
-            keyspace, database, 0, self._rng, self.runner, publish=self.publish, refused=self._machine.refused
-        )
+            keyspace, database, 0, self._rng, self.runner, publish=self.publish, refused=self._machine.refused,
+            full=self.runner.full,
+        )  # fmt: skip
 
     def _run_singles(self, singles: Singles, started: float) -> None:
         context = self._context(singles.database)
@@ -344,7 +348,10 @@ class EventualDatabases:
             return ANONYMOUS.hex()
         if group.kind not in (PLAIN, TXN) or group.watches:
             raise CommandError("WATCH needs the agreement of all nodes, and this database is eventual")
-        replies = self.runner.run(self._context(group.database), commands_in(group))
+        commands = commands_in(group)
+        if group.kind == TXN and (aborted := self.runner.abort(commands)) is not None:
+            raise aborted
+        replies = self.runner.run(self._context(group.database), commands)
         self.runner.finish(group.database)
         reply: Reply = replies if group.kind == TXN else replies[0]
         return reply if group.run is None else (encode(reply, 2), encode(reply, 3))

@@ -284,11 +284,29 @@ def _disk() -> tuple[Metric, ...]:
     )  # fmt: skip
 
 
+def _memory() -> tuple[Metric, ...]:
+    return (
+        Metric("raftkv_memory_used_bytes", "gauge", "What the data takes; 0 without a limit or policy of memory.",
+               _one(lambda s: s.node.memory.used)),
+        Metric("raftkv_memory_limit_bytes", "gauge", "The lowest maxmemory of all members, by policy; 0: none.",
+               lambda s: [((s.node.memory.settings.maxmemory_policy,), s.node.memory.limit)], ("policy",)),
+        Metric("raftkv_memory_available_bytes", "gauge", "Memory of the container or machine.",
+               _one(lambda s: s.node.memory.available)),
+        Metric("raftkv_memory_warning", "gauge", "1 while more than memory_warning_threshold of the limit is used.",
+               _one(lambda s: s.node.memory.warns)),
+        Metric("raftkv_memory_full", "gauge", "1 while commands that may take memory are refused.",
+               _one(lambda s: s.node.machine.memory.full)),
+        Metric("raftkv_evicted_keys_total", "counter", "Keys that were removed to make room.",
+               _one(lambda s: s.node.machine.memory.evicted_keys)),
+    )  # fmt: skip
+
+
 METRICS: Final = (
     *_node(),
     *_connections(),
     *_commands(),
     *_keyspace(),
+    *_memory(),
     *_raft(),
     *_replication(),
     *_disk(),

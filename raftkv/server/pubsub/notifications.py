@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.machine.events import EXPIRED, Events
+from raftkv.machine.events import EVICTED, EXPIRED, Events
 from raftkv.machine.machine import StateMachine
 from raftkv.server.pubsub.service import PubSub
 
-_ALL: Final = frozenset("g$lshztd") | {EXPIRED}
-"""What ``e``, ``n`` and ``m`` ask for does not happen here, or is not told."""
+_ALL: Final = frozenset("g$lshztd") | {EXPIRED, EVICTED}
+"""What ``n`` and ``m`` ask for does not happen here, or is not told."""
 
 
 class Notifications:

@@ -4,7 +4,7 @@ from raftkv.server.writes.calls import CALL_MARK, EVENTUAL_MARK, PeerCalls
 from raftkv.server.writes.forwarding import Forwarder
 from raftkv.server.writes.leader_time import LeaderTime
 from raftkv.server.writes.parting import PARTING, PARTS_S, Partings
-from raftkv.server.writes.proposer import Proposer, digest_group, tick_group
+from raftkv.server.writes.proposer import Governor, Preface, Proposer, digest_group, tick_group
 from raftkv.server.writes.ticking import Ticker
 
 __all__ = [
@@ -13,9 +13,11 @@ __all__ = [
     "PARTING",
     "PARTS_S",
     "Forwarder",
+    "Governor",
     "LeaderTime",
     "Partings",
     "PeerCalls",
+    "Preface",
     "Proposer",
     "Ticker",
     "digest_group",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, Protocol, TypeAlias
 
 from raftkv.clock import Clock
 from raftkv.consensus.messages import ENTRY_BYTES_MAX
@@ -19,7 +19,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.vocabulary import GROUP_VERSIONS, UNSEEN, version_for
 from raftkv.protocol.encoder import encode_commands
 from raftkv.replicator import Replicator
-from raftkv.server.clients import Accounting, Ticket, answer_apart
+from raftkv.server.clients import Accounting, GroupTicket, Ticket, answer_apart
 from raftkv.server.telemetry import Metrics
 
 ENTRIES_IN_FLIGHT: Final = 1
@@ -28,6 +28,22 @@ FULL_ENTRIES_IN_FLIGHT: Final = 16
 """Full entries gain nothing by waiting: so many may be on their way, as long as their bytes are below the bound."""
 ENTRY_COMMANDS_MAX: Final = 1024
 """One entry takes about so many commands: while a follower applies it (1 to 2 ms), it acknowledges nothing else."""
+
+
+Preface: TypeAlias = tuple[list[Group], Callable[[], None]]
+"""Groups that come first in an entry, and what to call when its outcome is known. They never go to another leader."""
+
+
+class Governor(Protocol):
+    """Has a say in each entry."""
+
+    def preface(self, entry_bytes: int) -> Preface | None:
+        """What has to come before so many bytes of commands."""
+        ...
+
+    def allows(self, in_flight_bytes: int) -> bool:
+        """Whether another entry may follow those that are on their way."""
+        ...
 
 
 class Proposer:
@@ -60,6 +76,7 @@ class Proposer:
         self._waiting_bytes = self._waiting_commands = 0
         self._in_flight = self._in_flight_bytes = 0
         self._scheduled = False
+        self.governor: Governor | None = None
 
     def add(self, ticket: Ticket) -> None:
         """Queue a ticket. It fails, definitely not done, when it is too large or too much is waiting already."""
@@ -93,9 +110,14 @@ class Proposer:
                 self._full
                 and self._in_flight < FULL_ENTRIES_IN_FLIGHT
                 and self._in_flight_bytes < self._pending_bytes_max
+                and (self.governor is None or self.governor.allows(self._in_flight_bytes))
             )
         ):
-            self._propose(self._take())
+            before = self._waiting_bytes
+            tickets = self._take()
+            self._propose(
+                tickets, None if self.governor is None else self.governor.preface(before - self._waiting_bytes)
+            )
 
     @property
     def _full(self) -> bool:
@@ -118,7 +140,10 @@ class Proposer:
         self._waiting_commands -= commands
         return taken
 
-    def _propose(self, tickets: list[Ticket]) -> None:
+    def _propose(self, tickets: list[Ticket], preface: Preface | None) -> None:
+        if preface is not None:
+            (first, *others), done = preface
+            tickets = [_Own(first, done), *map(_Own, others), *tickets]
         parts = [header(self._clock.wall_ms(), version_of(tickets))]
         owners: list[list[Ticket]] = []
         run: list[Ticket] = []
@@ -158,6 +183,8 @@ class Proposer:
         else:
             tickets = [ticket for group in owners for ticket in group]
             if error.definite and error.code == "CLUSTERDOWN":
+                while isinstance(tickets[0], _Own):
+                    tickets.pop(0).fail(error)
                 self._refused(tickets)
             else:
                 for ticket in tickets:
@@ -172,6 +199,15 @@ class Proposer:
         self._waiting.clear()
         self._waiting_bytes = self._waiting_commands = 0
         return waiting
+
+
+class _Own(GroupTicket):
+    """A group of a preface."""
+
+    __slots__ = ()
+
+    def __init__(self, group: Group, done: Callable[[], None] = lambda: None) -> None:
+        super().__init__(group, [], 2, lambda _result, _error: done())
 
 
 class _Answer:

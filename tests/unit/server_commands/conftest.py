@@ -8,6 +8,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from random import Random
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,6 +21,8 @@ from raftkv.commands.registry import Context, lookup
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
 from raftkv.machine.alarms import Alarms
+from raftkv.machine.memory import Memory
+from raftkv.machine.runner import Runner
 from raftkv.protocol.encoder import encode
 from raftkv.replicator import Compacted, DiskStatus, MembershipChange, OpenSnapshot, PeerStatus, ReplicationStatus
 from raftkv.server.access import Guard
@@ -30,6 +33,7 @@ from raftkv.server.disk.archiver import Archiver
 from raftkv.server.disk.backups import Backups
 from raftkv.server.disk.saves import Saves
 from raftkv.server.disk.state import DiskState
+from raftkv.server.memory import Budget
 from raftkv.server.pubsub import Others, PubSub
 from raftkv.server.telemetry.counters import Statistics
 from raftkv.server.telemetry.process import ProcessUsage
@@ -151,6 +155,7 @@ class FakeMachine:
     def __init__(self) -> None:
         self.keyspace = Keyspace()
         self.alarms = Alarms()
+        self.memory = Memory(Runner())
         self.eventual: tuple[int, ...] = ()
 
     def digest(self) -> tuple[str, int]:
@@ -225,6 +230,7 @@ class FakeNode:
         self.tracking = Tracking(SimpleNamespace(listen=lambda *_, **__: None), self.clients, lambda _: None)
         self.guard = Guard(self.settings, self.clock, self.clients, self.metrics)
         self.guard.sure = True
+        self.memory = Budget(self.settings, self.machine, dict, 8_000_000_000, Random(1))
         self.saves = Saves(self.replicator, self.clock, begun_s=WALL_MS // 1000 - 100)
 
     def client_address(self, node_id: str) -> str:

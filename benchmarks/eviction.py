@@ -1,0 +1,151 @@
+"""Eviction beside Redis': ``python -m benchmarks.eviction hits | cost | resident``. docs/memory.md has the method."""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import tempfile
+import time
+from collections.abc import Sequence
+from itertools import accumulate
+from pathlib import Path
+from random import Random
+from statistics import median
+from typing import Any, Final
+
+import redis
+
+from benchmarks.processor import Meter
+from benchmarks.systems import LOOPBACK, RaftKV, RedisAlone, resident_mib
+from raftkv.config_values import MIB
+
+KEYS: Final = 200_000
+SKEW: Final = 0.9
+REQUESTS: Final = 240_000
+REQUESTS_PER_S: Final = 12_000
+"""At most. Redis knows the time of a use to the second, so a key must stay for several."""
+SCAN_EVERY: Final = 60_000
+SCAN_KEYS: Final = 20_000
+AT_ONCE: Final = 200
+VALUE: Final = b"v" * 200
+REDIS_BYTES: Final = 7 * MIB
+ROUNDS: Final = 3
+
+
+def _connect(port: int) -> Any:
+    return redis.Redis(LOOPBACK, port)
+
+
+def _begin(client: Any, limit: int, policy: str) -> None:
+    client.flushall()
+    client.config_set("maxmemory", limit, "maxmemory-policy", policy)
+
+
+# ------------------------------------------------------------------ hit rates
+def trace(*, scans: bool) -> list[bytes]:
+    """Keys by Zipf's law; with ``scans``, now and then a long row of keys that never come again."""
+    weights = list(accumulate(rank**-SKEW for rank in range(1, KEYS + 1)))
+    drawn = Random(1).choices(range(KEYS), cum_weights=weights, k=REQUESTS)  # noqa: S311 -- the same trace each time
+    return [b"key:%08d" % (KEYS + at if scans and at % SCAN_EVERY < SCAN_KEYS else one) for at, one in enumerate(drawn)]
+
+
+def ask(client: Any, keys: Sequence[bytes]) -> int:
+    """As a cache is used: read, and write what was missing. How many were there."""
+    missing = [key for key, value in zip(keys, client.mget(keys), strict=True) if value is None]
+    if missing:
+        client.mset(dict.fromkeys(missing, VALUE))
+    return len(keys) - len(missing)
+
+
+def replay(keys: Sequence[bytes], nodes: Sequence[Any], peer: Any) -> list[float]:
+    """Both in step, our nodes in turn. The first half warms up, and our limit is made to hold as many keys as Redis does."""
+    ours = theirs = 0
+    for turn, at in enumerate(range(0, len(keys), AT_ONCE)):
+        until = time.monotonic() + AT_ONCE / REQUESTS_PER_S
+        some, node = keys[at : at + AT_ONCE], nodes[turn % len(nodes)]
+        counted = at >= len(keys) // 2
+        ours += ask(node, some) * counted
+        theirs += ask(peer, some) * counted
+        if not counted and turn % 10 == 0 and peer.info("stats")["evicted_keys"]:
+            node.config_set("maxmemory", node.memory_usage(node.randomkey()) * peer.dbsize())
+        time.sleep(max(until - time.monotonic(), 0))
+    return [200 * found / len(keys) for found in (ours, theirs)]
+
+
+def hits(ours: RaftKV, theirs: RedisAlone) -> None:
+    """Print the hit rates of both."""
+    nodes, peer = [_connect(port) for port in ours.ports], _connect(theirs.port)
+    print("| trace | policy | raftkv | Redis | keys held |\n|---|---|---|---|---|")
+    for name, keys in (("zipf", trace(scans=False)), ("zipf with scans", trace(scans=True))):
+        for policy in ("allkeys-lru", "allkeys-lfu"):
+            _begin(nodes[0], 0, policy)
+            _begin(peer, REDIS_BYTES, policy)
+            peer.config_resetstat()
+            rates = " | ".join(f"{rate:.1f}%" for rate in replay(keys, nodes, peer))
+            print(f"| {name} | {policy} | {rates} | {nodes[0].dbsize():,} and {peer.dbsize():,} |", flush=True)
+
+
+# ------------------------------------------------------------------ processor time and resident size
+def _load(port: int, requests: int, keys: int, *words: str) -> list[str]:
+    return ["redis-benchmark", "-q", "-p", str(port), "-P", "16", "-n", str(requests), "-r", str(keys), *words]
+
+
+def microseconds(system: RaftKV | RedisAlone, limit: int, keys: int, words: Sequence[str]) -> float:
+    """Of all processes together, for one command."""
+    port, requests = system.port, 300_000
+    _begin(_connect(port), limit, "allkeys-lru" if limit else "noeviction")
+    subprocess.run(_load(port, 100_000, keys, "-t", "set", "-d", "64"), check=True, capture_output=True)
+    roles = system.roles()
+    meter = Meter(roles)
+    subprocess.run(_load(port, requests, keys, *words), check=True, capture_output=True)
+    return sum(sum(spent) * len(roles[role]) for role, spent in meter.cost(requests).items())
+
+
+def cost(ours: RaftKV, theirs: RedisAlone) -> None:
+    """Print the processor time of a command, without a limit and with one."""
+    print("| load | raftkv, three nodes | Redis |\n|---|---|---|")
+    for name, limit, keys, words in (
+        ("GET", 1024 * MIB, 100_000, ("-t", "get")),
+        ("SET, below the limit", 1024 * MIB, 100_000, ("-t", "set", "-d", "64")),
+        ("SET, each evicts a key", 12 * MIB, 10**9, ("-t", "set", "-d", "64")),
+        ("HSET, below the limit", 1024 * MIB, 100_000, ("HSET", "hash:__rand_int__", "field", "value")),
+    ):
+        cells = []
+        for system in (ours, theirs):
+            rounds = [[microseconds(system, one, keys, words) for one in (0, limit)] for _ in range(ROUNDS)]
+            without, limited = map(median, zip(*rounds, strict=True))
+            cells.append(f"{without:.1f} to {limited:.1f} ({limited / without - 1:+.0%})")
+        print(f"| {name} | {' | '.join(cells)} |", flush=True)
+
+
+def resident(ours: RaftKV, _theirs: RedisAlone) -> None:
+    """Print how large nodes become that are given several times what they may keep."""
+    print("| written under 128 MiB | highest `used_memory` | highest resident size of a node |\n|---|---|---|")
+    client = _connect(ours.port)
+    _begin(client, 128 * MIB, "allkeys-lru")
+    for requests, size in ((1_500_000, 64), (1_500_000, 64), (400_000, 1000), (400_000, 1000)):
+        used = rss = 0.0
+        with subprocess.Popen(
+            _load(ours.port, requests, 10**9, "-t", "set", "-d", str(size)), stdout=subprocess.DEVNULL
+        ) as one:
+            while one.poll() is None:
+                used = max(used, client.info("memory")["used_memory"] / MIB)
+                rss = max(rss, *(resident_mib(ours.pid(place)) for place in range(ours.count)))
+                time.sleep(0.1)
+        if one.returncode:
+            raise subprocess.CalledProcessError(one.returncode, one.args)
+        print(f"| {requests:,} more keys of {size} bytes | {used:.0f} MiB | {rss:.0f} MiB |", flush=True)
+
+
+def main() -> None:
+    """Start both systems, and measure one of the three."""
+    parts = {one.__name__: one for one in (hits, cost, resident)}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("part", choices=parts)
+    part = parts[parser.parse_args().part]
+    with tempfile.TemporaryDirectory() as name, RaftKV(Path(name)) as ours, RedisAlone(Path(name)) as theirs:
+        part(ours, theirs)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,449 @@
+/* What a node notes of each key while memory is limited; plain_ledger.py is the same in Python, and says what it means.
+ *
+ * A row takes 24 bytes, where a dict of lists takes 200, and rows can be drawn by chance. They stand in tables with open
+ * addressing: many, so that none stops the node when it grows. */
+#ifndef RAFTKV_LEDGER_H
+#define RAFTKV_LEDGER_H
+
+#include "resp.h"
+#include <stdint.h>
+#include <structmember.h>
+
+enum {
+    TABLES = 64,
+    PLACES_MIN = 8,
+    GRAIN = 16,
+    POOLED_MAX = 512,
+    COUNT_FIRST = 5,
+    COUNT_MAX = 255,
+    READS_MAX = 2048,
+    READ_KEY_BYTES_MAX = 1024,
+    NEIGHBOURS = 4, /* rows that are drawn together: they share a line or two of the processor's cache */
+};
+
+typedef struct {
+    PyObject *key; /* NULL: the place is free */
+    uint32_t hash, grains;
+    uint64_t used_ms : 48, count : 8, untold : 1, container : 1;
+} Note;
+
+typedef struct {
+    Note *rows;
+    size_t places, taken; /* places: 0, or a power of two */
+} Table;
+
+typedef struct {
+    PyObject_HEAD
+    Table tables[TABLES];
+    PyObject *changed, *reads, *last;
+    long long total, now_ms, log_factor, decay_ms;
+    Py_ssize_t keys;
+    uint64_t chance;
+    char by_frequency;
+} Ledger;
+
+/* ---------------------------------------------------------------- sizes */
+static inline long long string_bytes(PyObject *string)
+{
+    long long size = PyBytes_GET_SIZE(string), asked = size + offsetof(PyBytesObject, ob_sval) + 1;
+    return size < 2 ? 0 : (asked + (asked > POOLED_MAX ? 8 : 0) + GRAIN - 1) / GRAIN * GRAIN;
+}
+
+static int is_string(PyObject *string)
+{
+    if (!PyBytes_CheckExact(string))
+        PyErr_SetString(PyExc_TypeError, "bytes are needed");
+    return PyBytes_CheckExact(string);
+}
+
+static PyObject *weigh(PyObject *Py_UNUSED(module), PyObject *strings)
+{
+    PyObject *walk = PyObject_GetIter(strings), *one;
+    long long total = 0;
+    while (walk && (one = PyIter_Next(walk))) {
+        if (is_string(one))
+            total += string_bytes(one);
+        else
+            Py_CLEAR(walk);
+        Py_DECREF(one);
+    }
+    Py_XDECREF(walk);
+    return PyErr_Occurred() ? NULL : PyLong_FromLongLong(total);
+}
+
+/* ---------------------------------------------------------------- tables */
+static inline uint32_t hash_of(PyObject *key) { return (uint32_t)PyObject_Hash(key); }
+
+static inline Table *table_of(Ledger *ledger, uint32_t hash) { return &ledger->tables[hash % TABLES]; }
+
+static inline size_t home_of(const Table *table, uint32_t hash) { return hash / TABLES & (table->places - 1); }
+
+static inline size_t behind(const Table *table, size_t place) { return (place + 1) & (table->places - 1); }
+
+static inline void ledger_prefetch(Ledger *ledger, PyObject *key)
+{
+    uint32_t hash = hash_of(key);
+    Table *table = table_of(ledger, hash);
+    if (table->places)
+        __builtin_prefetch(&table->rows[home_of(table, hash)]);
+}
+
+static inline Note *note_of(Ledger *ledger, PyObject *key)
+{
+    uint32_t hash = hash_of(key);
+    Table *table = table_of(ledger, hash);
+    if (!table->places)
+        return NULL;
+    for (size_t at = home_of(table, hash); table->rows[at].key; at = behind(table, at)) {
+        Note *row = &table->rows[at];
+        if (row->hash == hash && PyBytes_GET_SIZE(row->key) == PyBytes_GET_SIZE(key) &&
+            !memcmp(PyBytes_AS_STRING(row->key), PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)))
+            return row;
+    }
+    return NULL;
+}
+
+static inline Note *free_place(const Table *table, uint32_t hash)
+{
+    size_t at = home_of(table, hash);
+    while (table->rows[at].key)
+        at = behind(table, at);
+    return &table->rows[at];
+}
+
+/* False: there is no memory, and the table stays as it is. */
+static int rebuild(Table *table, size_t places)
+{
+    Table made = {PyMem_Calloc(places, sizeof(Note)), places, table->taken};
+    if (!made.rows)
+        return 0;
+    for (size_t at = 0; at < table->places; at++)
+        if (table->rows[at].key)
+            *free_place(&made, table->rows[at].hash) = table->rows[at];
+    PyMem_Free(table->rows);
+    *table = made;
+    return 1;
+}
+
+static Note *add_note(Ledger *ledger, PyObject *key)
+{
+    uint32_t hash = hash_of(key);
+    Table *table = table_of(ledger, hash);
+    Note *row;
+    if (4 * table->taken >= 3 * table->places && !rebuild(table, Py_MAX(2 * table->places, PLACES_MIN)))
+        return (Note *)PyErr_NoMemory();
+    row = free_place(table, hash);
+    *row = (Note){.key = Py_NewRef(key), .hash = hash, .used_ms = ledger->now_ms, .count = COUNT_FIRST};
+    table->taken++;
+    ledger->keys++;
+    Py_XSETREF(ledger->last, Py_NewRef(key));
+    return row;
+}
+
+/* Rows behind it move up, unless that would bring them before their home: no search ends too early. */
+static void remove_note(Ledger *ledger, Note *row)
+{
+    Table *table = table_of(ledger, row->hash);
+    size_t hole = row - table->rows, mask = table->places - 1;
+    Py_DECREF(row->key);
+    for (size_t at = behind(table, hole); table->rows[at].key; at = behind(table, at))
+        if (((at - home_of(table, table->rows[at].hash)) & mask) >= ((at - hole) & mask)) {
+            table->rows[hole] = table->rows[at];
+            hole = at;
+        }
+    table->rows[hole].key = NULL;
+    ledger->keys--;
+    if (4 * --table->taken < table->places && table->places > PLACES_MIN)
+        (void)rebuild(table, table->places / 2);
+}
+
+/* ---------------------------------------------------------------- what commands do
+ * Should there be no memory, the caller sees that an exception is set. */
+static inline uint32_t draw(Ledger *ledger) /* the upper half of Knuth's linear congruential generator */
+{
+    ledger->chance = ledger->chance * 6364136223846793005u + 1442695040888963407u;
+    return (uint32_t)(ledger->chance >> 32);
+}
+
+static inline long long idle_ms(const Ledger *ledger, const Note *row)
+{
+    return Py_MAX(ledger->now_ms - (long long)row->used_ms, 0);
+}
+
+static inline int count_of(const Ledger *ledger, const Note *row)
+{
+    long long periods = 0;
+    if (ledger->decay_ms > 0 && idle_ms(ledger, row))
+        periods = ledger->now_ms / ledger->decay_ms - (long long)row->used_ms / ledger->decay_ms;
+    return (int)Py_MAX((long long)row->count - periods, 0);
+}
+
+static inline void count_use(Ledger *ledger, Note *row, PyObject *key)
+{
+    if (ledger->by_frequency) {
+        int count = count_of(ledger, row), again = key == ledger->last && PyBytes_GET_SIZE(key) > 1;
+        double odds = (double)Py_MAX(count - COUNT_FIRST, 0) * ledger->log_factor + 1;
+        row->count = count + (!again && count < COUNT_MAX && draw(ledger) * odds <= UINT32_MAX);
+        Py_XSETREF(ledger->last, Py_NewRef(key));
+    }
+    row->used_ms = ledger->now_ms;
+}
+
+static inline void set_size(Ledger *ledger, Note *row, long long size)
+{
+    long long grains = Py_MIN(Py_MAX(size, 0) / GRAIN, UINT32_MAX);
+    ledger->total += (grains - row->grains) * GRAIN;
+    row->grains = (uint32_t)grains;
+}
+
+static inline void ledger_use(Ledger *ledger, PyObject *key, int local)
+{
+    Note *row = note_of(ledger, key);
+    if (!row)
+        return;
+    count_use(ledger, row, key);
+    if (local && !row->untold && PyList_GET_SIZE(ledger->reads) < READS_MAX && PyBytes_GET_SIZE(key) <= READ_KEY_BYTES_MAX)
+        row->untold = !PyList_Append(ledger->reads, row->key);
+}
+
+static inline void ledger_stored(Ledger *ledger, PyObject *key, PyObject *value)
+{
+    Note *row = note_of(ledger, key);
+    int container = !PyBytes_CheckExact(value);
+    if (row)
+        count_use(ledger, row, key);
+    else if (!(row = add_note(ledger, key)))
+        return;
+    set_size(ledger, row, container ? 0 : string_bytes(key) + string_bytes(value));
+    if (container || row->container)
+        (void)PySet_Add(ledger->changed, key);
+    row->container = container;
+}
+
+static inline void ledger_forget(Ledger *ledger, PyObject *key)
+{
+    Note *row = note_of(ledger, key);
+    if (!row)
+        return;
+    if (row->container)
+        (void)PySet_Add(ledger->changed, key);
+    set_size(ledger, row, 0);
+    remove_note(ledger, row);
+}
+
+/* ---------------------------------------------------------------- the coldest */
+typedef struct {
+    uint64_t cold;
+    const Note *row;
+} Drawn;
+
+static int colder_first(const void *one, const void *other)
+{
+    uint64_t a = ((const Drawn *)one)->cold, b = ((const Drawn *)other)->cold;
+    return (a < b) - (a > b);
+}
+
+/* So many rows by chance; each once if that is all of them. */
+static void draw_rows(Ledger *ledger, Drawn *drawn, Py_ssize_t count)
+{
+    int all = count == ledger->keys;
+    for (int next = 0; count; next++) {
+        const Table *table = &ledger->tables[all ? (uint32_t)next : draw(ledger) % TABLES];
+        size_t left = all ? table->taken : Py_MIN(table->taken, NEIGHBOURS);
+        for (size_t at = home_of(table, draw(ledger)); left && count; at = behind(table, at))
+            if (table->rows[at].key) {
+                drawn[--count].row = &table->rows[at];
+                left--;
+            }
+    }
+}
+
+/* The rows of those of these keys that have one; how many. */
+static Py_ssize_t find_rows(Ledger *ledger, Drawn *drawn, PyObject *keys)
+{
+    Py_ssize_t count = 0;
+    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(keys) && is_string(PyList_GET_ITEM(keys, i)); i++) {
+        drawn[count].row = note_of(ledger, PyList_GET_ITEM(keys, i));
+        count += drawn[count].row != NULL;
+    }
+    return count;
+}
+
+static PyObject *Ledger_coldest(Ledger *self, PyObject *args)
+{
+    PyObject *among, *spared, *found;
+    Py_ssize_t most, count;
+    Drawn *drawn;
+    if (!PyArg_ParseTuple(args, "OnO!", &among, &most, &PySet_Type, &spared))
+        return NULL;
+    count = PyList_CheckExact(among) ? PyList_GET_SIZE(among) : Py_MIN(PyLong_AsSsize_t(among), self->keys);
+    if (count <= 0)
+        return PyErr_Occurred() ? NULL : PyList_New(0);
+    if (!(drawn = PyMem_New(Drawn, count)))
+        return PyErr_NoMemory();
+    if (PyList_CheckExact(among))
+        count = find_rows(self, drawn, among);
+    else
+        draw_rows(self, drawn, count);
+    for (Drawn *one = drawn; one < drawn + count; one++)
+        one->cold = (self->by_frequency ? (uint64_t)(COUNT_MAX - count_of(self, one->row)) << 48 : 0) + idle_ms(self, one->row);
+    qsort(drawn, count, sizeof(Drawn), colder_first);
+    found = PyErr_Occurred() ? NULL : PyList_New(0);
+    for (Drawn *one = drawn; found && one < drawn + count && PyList_GET_SIZE(found) < most; one++)
+        if (!PySet_Contains(spared, one->row->key)) {
+            PyObject *made = Py_BuildValue("(LLO)", (long long)one->cold, (long long)one->row->grains * GRAIN, one->row->key);
+            if (!made || PyList_Append(found, made))
+                Py_CLEAR(found);
+            Py_XDECREF(made);
+        }
+    PyMem_Free(drawn);
+    return found;
+}
+
+/* ---------------------------------------------------------------- the other methods */
+static PyObject *nothing(void) { return PyErr_Occurred() ? NULL : Py_NewRef(Py_None); }
+
+static int is_key_and_more(PyObject *const *args, Py_ssize_t nargs)
+{
+    if (nargs != 2)
+        PyErr_SetString(PyExc_TypeError, "a key and one more argument are needed");
+    return nargs == 2 && is_string(args[0]);
+}
+
+static PyObject *Ledger_stored(Ledger *self, PyObject *const *args, Py_ssize_t nargs)
+{
+    if (is_key_and_more(args, nargs))
+        ledger_stored(self, args[0], args[1]);
+    return nothing();
+}
+
+static PyObject *Ledger_use(Ledger *self, PyObject *const *args, Py_ssize_t nargs)
+{
+    if (is_key_and_more(args, nargs))
+        ledger_use(self, args[0], args[1] == Py_True);
+    return nothing();
+}
+
+static PyObject *Ledger_resize(Ledger *self, PyObject *const *args, Py_ssize_t nargs)
+{
+    long long size = is_key_and_more(args, nargs) ? PyLong_AsLongLong(args[1]) : 0;
+    Note *row = PyErr_Occurred() ? NULL : note_of(self, args[0]);
+    if (row)
+        set_size(self, row, size);
+    return nothing();
+}
+
+static PyObject *Ledger_forget(Ledger *self, PyObject *key)
+{
+    if (is_string(key))
+        ledger_forget(self, key);
+    return nothing();
+}
+
+static PyObject *Ledger_row(Ledger *self, PyObject *key)
+{
+    const Note *row = is_string(key) ? note_of(self, key) : NULL;
+    if (!row)
+        return PyErr_Occurred() ? NULL : Py_BuildValue("(iii)", 0, 0, COUNT_FIRST);
+    return Py_BuildValue("(LLi)", (long long)row->grains * GRAIN, idle_ms(self, row), count_of(self, row));
+}
+
+static PyObject *Ledger_take_reads(Ledger *self, PyObject *Py_UNUSED(none))
+{
+    char counts[READS_MAX];
+    PyObject *keys = self->reads, *next = PyList_New(0);
+    if (!next)
+        return NULL;
+    self->reads = next;
+    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(keys); i++) {
+        Note *row = note_of(self, PyList_GET_ITEM(keys, i));
+        counts[i] = row ? (char)count_of(self, row) : 0;
+        if (row)
+            row->untold = 0;
+    }
+    return Py_BuildValue("(Ny#)", keys, counts, PyList_GET_SIZE(keys));
+}
+
+static PyObject *Ledger_hear(Ledger *self, PyObject *args)
+{
+    PyObject *keys;
+    const unsigned char *counts;
+    Py_ssize_t size;
+    if (!PyArg_ParseTuple(args, "O!y#", &PyList_Type, &keys, &counts, &size))
+        return NULL;
+    for (Py_ssize_t i = 0; i < Py_MIN(size, PyList_GET_SIZE(keys)) && is_string(PyList_GET_ITEM(keys, i)); i++) {
+        Note *row = note_of(self, PyList_GET_ITEM(keys, i));
+        if (row) {
+            row->count = Py_MAX(count_of(self, row), counts[i]);
+            row->used_ms = self->now_ms;
+        }
+    }
+    return nothing();
+}
+
+static Py_ssize_t Ledger_length(Ledger *self) { return self->keys; }
+
+static void Ledger_dealloc(Ledger *self)
+{
+    for (Table *table = self->tables; table < self->tables + TABLES; table++) {
+        for (size_t at = 0; at < table->places; at++)
+            Py_XDECREF(table->rows[at].key);
+        PyMem_Free(table->rows);
+    }
+    Py_XDECREF(self->changed);
+    Py_XDECREF(self->reads);
+    Py_XDECREF(self->last);
+    Py_TYPE(self)->tp_free(self);
+}
+
+static PyObject *Ledger_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
+{
+    unsigned long long seed;
+    Ledger *self = PyArg_ParseTuple(args, "K", &seed) ? (Ledger *)type->tp_alloc(type, 0) : NULL;
+    if (self && (self->changed = PySet_New(NULL)) && (self->reads = PyList_New(0)))
+        self->chance = seed;
+    else
+        Py_CLEAR(self);
+    return (PyObject *)self;
+}
+
+#define LEDGER_METHOD(name, flags) {#name, (PyCFunction)(void (*)(void))Ledger_##name, flags, NULL}
+
+static PyMethodDef LEDGER_METHODS[] = {
+    LEDGER_METHOD(stored, METH_FASTCALL),
+    LEDGER_METHOD(use, METH_FASTCALL),
+    LEDGER_METHOD(resize, METH_FASTCALL),
+    LEDGER_METHOD(forget, METH_O),
+    LEDGER_METHOD(row, METH_O),
+    LEDGER_METHOD(coldest, METH_VARARGS),
+    LEDGER_METHOD(take_reads, METH_NOARGS),
+    LEDGER_METHOD(hear, METH_VARARGS),
+    {NULL, NULL, 0, NULL},
+};
+
+static PyMemberDef LEDGER_MEMBERS[] = {
+    {"total", T_LONGLONG, offsetof(Ledger, total), READONLY, NULL},
+    {"changed", T_OBJECT, offsetof(Ledger, changed), READONLY, NULL},
+    {"now_ms", T_LONGLONG, offsetof(Ledger, now_ms), 0, NULL},
+    {"log_factor", T_LONGLONG, offsetof(Ledger, log_factor), 0, NULL},
+    {"decay_ms", T_LONGLONG, offsetof(Ledger, decay_ms), 0, NULL},
+    {"by_frequency", T_BOOL, offsetof(Ledger, by_frequency), 0, NULL},
+    {NULL, 0, 0, 0, NULL},
+};
+
+static PySequenceMethods LEDGER_LENGTH = {.sq_length = (lenfunc)Ledger_length};
+
+static PyTypeObject LedgerType = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftkv.fast.Ledger",
+    .tp_basicsize = sizeof(Ledger),
+    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_new = Ledger_new,
+    .tp_dealloc = (destructor)Ledger_dealloc,
+    .tp_methods = LEDGER_METHODS,
+    .tp_members = LEDGER_MEMBERS,
+    .tp_as_sequence = &LEDGER_LENGTH,
+};
+
+static inline Ledger *ledger_or_null(PyObject *given) { return Py_IS_TYPE(given, &LedgerType) ? (Ledger *)given : NULL; }
+
+#endif

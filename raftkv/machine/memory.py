@@ -1,0 +1,114 @@
+"""What all replicas know of memory: the settings that CONFIG SET has changed, and whether it is full.
+
+Replicas differ in what their keys take and in which were read, so none decides anything while it applies an entry. The
+leader decides before (:mod:`raftkv.server.memory`), and writes orders into the log (:mod:`raftkv.machine.parts`):
+
+==================================  ====================================================================================
+``SET name value ...``              settings for all nodes; an empty value gives each its own again
+``EVICT revision ANY|EXPIRING key   remove these keys, or those of them that still have a deadline. Void when settings
+...``                               have changed since they were chosen
+``FULL 1|0``                        refuse commands that may take memory, or run them again
+==================================  ====================================================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from raftkv.commands.registry import Argv, Context
+from raftkv.errors import CommandError, InvariantError
+from raftkv.machine.batch import Group
+from raftkv.machine.parts import order
+from raftkv.machine.runner import Runner
+from raftkv.protocol.replies import Reply
+from raftkv.store.keyspace import Keyspace
+
+MEMORY: Final = b"memory"
+
+
+def setting(values: Mapping[str, str]) -> Group:
+    """The order to change settings; its reply is the index of its entry."""
+    return order(MEMORY, b"SET", *(word.encode() for pair in values.items() for word in pair))
+
+
+def evicting(database: int, keys: Sequence[bytes], revision: int, *, expiring: bool) -> Group:
+    """The order to evict; its reply is how many keys went."""
+    return order(MEMORY, b"EVICT", b"%d" % revision, b"EXPIRING" if expiring else b"ANY", *keys, database=database)
+
+
+def filling(*, full: bool) -> Group:
+    """The order to refuse what may take memory, or to do so no more."""
+    return order(MEMORY, b"FULL", b"%d" % full)
+
+
+class Memory:
+    """Implements :class:`raftkv.machine.parts.Part`."""
+
+    def __init__(self, runner: Runner) -> None:
+        self._runner = runner
+        self.settings: dict[bytes, bytes] = {}
+        self.revision = 0
+        """Stands for the settings."""
+        self.evicted_keys = 0
+        """By this process."""
+        self.on_settings: Callable[[], None] = lambda: None
+
+    @property
+    def full(self) -> bool:
+        """Commands that may take memory are refused."""
+        return self._runner.full
+
+    @property
+    def sum(self) -> int:
+        return self.revision + self._runner.full
+
+    def apply(self, context: Context, words: Argv) -> Reply:
+        match words:
+            case [b"EVICT", revision, b"ANY" | b"EXPIRING" as which, *keys]:
+                if which == b"EXPIRING":
+                    keys = list(filter(context.db.expiries.__contains__, keys))
+                return self._evict(context, keys) if revision == b"%d" % self.revision else 0
+            case [b"FULL", b"0" | b"1" as full]:
+                context.full = full == b"1"
+                self._runner.fill(full=context.full)
+                return context.index
+            case [b"SET", *pairs] if len(pairs) % 2 == 0:
+                self._set(self.settings | dict(zip(pairs[::2], pairs[1::2], strict=True)))
+                return context.index
+        raise CommandError(f"no order about memory begins with {[word[:32] for word in words[:3]]}")
+
+    def _set(self, settings: Mapping[bytes, bytes]) -> None:
+        self.settings = {name: value for name, value in sorted(settings.items()) if value}
+        self.revision = xxh3_64_intdigest(msgspec.msgpack.encode(self.settings)) if self.settings else 0
+        self.on_settings()
+
+    def _evict(self, context: Context, keys: list[bytes]) -> int:
+        """To observers this is a command of the name EVICTED."""
+        runner = self._runner
+        for one in runner.observers:
+            one.begin()
+        gone = context.db.delete_all(keys)
+        for one in runner.observers:
+            one.end(context, [b"EVICTED"])
+        if runner.serve is not None:
+            runner.serve(context)
+        self.evicted_keys += gone
+        return gone
+
+    def packed(self) -> bytes:
+        return msgspec.msgpack.encode((self.settings, self.full)) if self.settings or self.full else b""
+
+    def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
+        try:
+            settings, full = (
+                msgspec.msgpack.decode(packed, type=tuple[dict[bytes, bytes], bool]) if packed else ({}, False)
+            )
+        except msgspec.DecodeError as error:
+            msg = f"snapshot is damaged where it speaks of memory: {error}"
+            raise InvariantError(msg) from error
+        self._runner.fill(full=full)
+        self._set(settings)

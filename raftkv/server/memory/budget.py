@@ -1,0 +1,165 @@
+"""What a node's data takes and may take, and the orders (:mod:`raftkv.machine.memory`) that follow if it leads.
+
+Redis makes room before each command; this does before each log entry, and in that same entry, so that eviction costs no
+round trip and no sync. It knows neither clock nor network.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from random import Random
+from typing import Final
+
+from raftkv.config import CLUSTER_WIDE, ConfigError, Settings, change
+from raftkv.config_values import Limit
+from raftkv.machine.batch import Group
+from raftkv.machine.machine import StateMachine
+from raftkv.machine.memory import evicting, filling
+from raftkv.server.memory.victims import Victims
+from raftkv.store.keyspace import Database
+from raftkv.store.usage import Usage
+
+KEYS_A_STEP: Final = 8192
+"""Of those that are there when counting begins, so many are counted at once."""
+BYTES_A_STEP: Final = 512 * 1024
+"""Under a limit that was lowered, an entry frees so much more than was added."""
+BYTES_AN_ELEMENT: Final = 16
+"""For so many bytes of commands, one element of the large values that they have changed is weighed."""
+MINUTE_MS: Final = 60_000
+
+
+class Budget:
+    """``views`` are the eventual databases; ``available`` is what a percentage is of."""
+
+    def __init__(
+        self,
+        own: Settings,
+        machine: StateMachine,
+        views: Callable[[], Mapping[int, Database]],
+        available: int,
+        rng: Random,
+    ) -> None:
+        self._own = own
+        self._machine = machine
+        self._views = views
+        self._rng = rng
+        self.available = available
+        self.usages: dict[int, Usage] = {}
+        """By the number of the database; none while nothing is counted."""
+        self.used = self.peak = self.limit = 0
+        self.complete = True
+        """All keys are in :attr:`used`."""
+        self._others = 0
+        self._freeing = 0
+        """Bytes of the evictions that are on their way."""
+        self._backlog: int | None = None
+        """Bytes above the limit that were left for later entries; None: all that are."""
+        self.read_settings()
+
+    # ------------------------------------------------------------ settings
+    def read_settings(self) -> None:
+        """This node's own, and in their place those that CONFIG SET has given to the cluster."""
+        settings, given = self._own, self._machine.memory.settings
+        for name in CLUSTER_WIDE:
+            with suppress(KeyError, ConfigError):  # the latter: a value that only a later version knows
+                settings = change(settings, name, given[name.encode()].decode(errors="replace"))
+        self.settings = settings
+        self.own_limit = Limit.in_bytes(settings.maxmemory, self.available)
+        self._backlog = None
+        self.heed(self._others)
+        for one in self.usages.values():
+            self._instruct(one)
+
+    def heed(self, others: int) -> None:
+        """The lowest limit of the other members (0: none). Each holds all data, so the lowest of all counts."""
+        limit = min(filter(None, (self.own_limit, others)), default=0)
+        if limit != self.limit:
+            self._backlog = None
+        self._others, self.limit = others, limit
+
+    @property
+    def counts(self) -> bool:
+        """Whether sizes and uses of keys are noted; if not, no command pays for any of this."""
+        return bool(self.limit) or self.evicts
+
+    @property
+    def evicts(self) -> bool:
+        return self.settings.maxmemory_policy != "noeviction"
+
+    @property
+    def warns(self) -> bool:
+        """More than ``memory_warning_threshold`` of the limit is used."""
+        return 0 < self.limit * self.settings.memory_warning_threshold < 100 * self.used
+
+    def _instruct(self, usage: Usage) -> None:
+        ledger, settings = usage.ledger, self.settings
+        ledger.by_frequency = settings.maxmemory_policy.endswith("lfu")
+        ledger.log_factor, ledger.decay_ms = settings.lfu_log_factor, settings.lfu_decay_time * MINUTE_MS
+
+    # ------------------------------------------------------------ counting
+    def look(self, now_ms: int, effort: int = 0) -> None:
+        """Bring :attr:`used` up to date. Keys that are used from now on were used at ``now_ms``."""
+        if not self.counts:
+            for one in self.usages.values():
+                one.database.ledger = None
+            self.usages, self.used, self.complete = {}, 0, True
+            return
+        databases, views = self._machine.keyspace.databases, self._views()
+        known = list(self.usages.values())
+        self.used, self.complete = 0, True
+        for number, plain in enumerate(databases):
+            database, usage = views.get(number, plain), self.usages.get(number)
+            if usage is None or usage.ledger is not database.ledger:  # after SWAPDB, FLUSHDB, a snapshot
+                moved = next((one for one in known if one.ledger is database.ledger), None)
+                usage = self.usages[number] = moved or Usage(database, self._rng.getrandbits(64))
+                self._instruct(usage)
+            usage.ledger.now_ms = now_ms
+            if database.size or usage.ledger.changed:
+                usage.count(KEYS_A_STEP)
+                usage.settle(effort)
+                self.complete &= usage.complete
+                self.used += usage.used
+        self.peak = max(self.peak, self.used)
+
+    @property
+    def excess(self) -> int:
+        """Bytes above the limit that nothing is being done about."""
+        return max(self.used - self._freeing - self.limit, 0) if self.limit else 0
+
+    # ------------------------------------------------------------ the leader
+    @property
+    def is_due(self) -> bool:
+        """Whether there would be orders."""
+        if not self.complete:
+            return False
+        if not self._machine.memory.full:
+            return bool(self.excess)
+        return not self.excess or self._victims().possible
+
+    def orders(self, now_ms: int, entry_bytes: int) -> tuple[list[Group], Callable[[], None]] | None:
+        """What has to come first in the next entry, and what to call when that was applied or has failed."""
+        self.look(now_ms, entry_bytes // BYTES_AN_ELEMENT)
+        memory, excess = self._machine.memory, self.excess
+        if not self.complete:
+            return None
+        wanted = min(excess, BYTES_A_STEP + (0 if self._backlog is None else max(excess - self._backlog, 0)))
+        self._backlog = excess - wanted
+        if not (wanted or memory.full):
+            return None
+        victims = self._victims()
+        victims.choose(wanted)
+        groups = [evicting(n, keys, memory.revision, expiring=victims.expiring) for n, keys in victims.keys.items()]
+        full = victims.freed < wanted
+        if full != memory.full:
+            groups.append(filling(full=full))
+        self._freeing += victims.freed
+        return (groups, partial(self._done, victims)) if groups else None
+
+    def _victims(self) -> Victims:
+        return Victims(self.usages, self.settings.maxmemory_policy, self.settings.maxmemory_samples, self._rng)
+
+    def _done(self, victims: Victims) -> None:
+        self._freeing -= victims.freed
+        victims.release()

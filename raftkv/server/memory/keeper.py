@@ -1,0 +1,180 @@
+"""A node's :class:`Budget` at work: in the leader's entries, between the members, and for eventual databases.
+
+Reads make no log entry. So each member tells all others, ten times a second, which keys it has read and what its limit
+is. A report that is lost makes the choice of victims a little worse, and nothing else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Annotated, Final
+
+import msgspec
+
+from raftkv.config_values import MIB
+from raftkv.consensus.node import RaftNode
+from raftkv.errors import ProtocolError, RaftKVError
+from raftkv.machine.memory import Memory
+from raftkv.server.memory.budget import Budget
+from raftkv.server.telemetry import Logger
+from raftkv.server.writes import Preface, Proposer, Ticker
+
+MEMORY_MARK: Final = b"M"
+"""Begins each report."""
+MEMORY_REPORTS: Final = "memory"
+"""A member that understands them says so when it greets."""
+ELEMENTS_A_STEP: Final = 20_000
+"""Of large values that have changed, so many are weighed ten times a second."""
+WARN_AGAIN_S: Final = 60.0
+"""A trouble is told again when it was over for so long."""
+_TROUBLES: Final = {1: "memory is above memory_warning_threshold", 2: "memory is full: writes are refused"}
+PROCESS_BYTES: Final = 128 * MIB
+"""About what a busy node takes beside its data."""
+
+
+class _Report(msgspec.Struct, array_like=True):
+    limit: Annotated[int, msgspec.Meta(ge=0)]
+    revision: int
+    """Of the cluster's settings, as the sender knows them: a limit that follows from others than ours does not count."""
+    reads: dict[int, tuple[list[bytes], bytes]]
+    """By database: keys, and their counters."""
+
+
+_decode = msgspec.msgpack.Decoder(_Report).decode
+
+
+class MemoryKeeper:
+    """Implements :class:`raftkv.server.writes.Governor`."""
+
+    def __init__(
+        self, budget: Budget, memory: Memory, raft: RaftNode, proposer: Proposer, ticker: Ticker,
+        monotonic: Callable[[], float], log: Logger,
+    ) -> None:  # fmt: skip
+        self._budget = budget
+        self._memory = memory
+        self._raft = raft
+        self._proposer = proposer
+        self._ticker = ticker
+        self._monotonic = monotonic
+        self._log = log
+        self._loop = asyncio.get_running_loop()
+        self._limits: dict[str, int] = {}
+        """Of the members that can be reached."""
+        self._busy = False
+        self._trouble, self._troubled_at = 0, 0.0
+        self._announced: object = (0, "noeviction")
+        memory.on_settings = self._on_settings
+        raft.on_link.append(self._on_link)
+
+    @property
+    def _now_ms(self) -> int:
+        return int(1000 * self._monotonic())
+
+    def _on_settings(self) -> None:
+        self._limits.clear()
+        self._budget.heed(0)
+        self._budget.read_settings()
+        self._proposer.governor = self
+        self._soon()
+
+    def step(self) -> None:
+        """Ten times a second."""
+        self._work(ELEMENTS_A_STEP)
+        if self._budget.counts:
+            self._report()
+        self._tell_operator()
+
+    def _soon(self) -> None:
+        self._loop.call_soon(self._work)
+
+    def _work(self, effort: int = 0) -> None:
+        """What cannot wait for a client to write. It goes on by itself until all is done."""
+        budget = self._budget
+        budget.look(self._now_ms, effort)
+        self._proposer.governor = self if budget.counts or self._memory.full else None
+        if self._busy:
+            return
+        if not budget.complete:
+            self._busy = True
+            self._loop.call_soon(self._go_on, None, None)
+        elif self._leads and budget.is_due:
+            self._busy = True
+            self._ticker.tick(self._go_on)  # an entry for the orders to stand in
+
+    def _go_on(self, _result: object, error: RaftKVError | None) -> None:
+        self._busy = False
+        if error is None:
+            self._soon()
+
+    # ------------------------------------------------------------ the leader
+    @property
+    def _leads(self) -> bool:
+        """And has applied all that former leaders did: until then, its figures are of the past."""
+        core = self._raft.replica.core
+        return core.is_leader and core.log.term_at(core.applied) == core.term
+
+    def preface(self, entry_bytes: int) -> Preface | None:
+        return self._budget.orders(self._now_ms, entry_bytes) if self._leads else None
+
+    def allows(self, in_flight_bytes: int) -> bool:
+        """Entries on their way are not counted yet, and small keys take several times the bytes of their commands."""
+        budget = self._budget
+        return not budget.limit or 8 * in_flight_bytes < max(budget.limit - budget.used, budget.limit // 16)
+
+    # ------------------------------------------------------------ eventual databases
+    def is_full_here(self) -> bool:
+        """Whether they refuse what may take memory. A leader that evicts other keys gets a little time, if there is one."""
+        budget = self._budget
+        if not budget.limit:
+            return False
+        budget.look(self._now_ms)
+        slack = budget.limit // 16 if budget.evicts and not self._memory.full else 0
+        return budget.used > budget.limit + slack
+
+    # ------------------------------------------------------------ other members
+    def _report(self) -> None:
+        reads = {number: one.ledger.take_reads() for number, one in self._budget.usages.items() if one.ledger}
+        data = MEMORY_MARK + msgspec.msgpack.encode(_Report(self._budget.own_limit, self._memory.revision, reads))
+        for peer in list(self._raft.links.info):
+            if self._raft.speaks(peer, MEMORY_REPORTS):
+                self._raft.send_application(peer, data)
+
+    def on_message(self, peer: str, data: bytes) -> None:
+        """A member's report. Raises ProtocolError for what no node of this version sends."""
+        try:
+            report = _decode(data[len(MEMORY_MARK) :])
+        except msgspec.DecodeError as error:
+            msg = f"report on memory of {len(data)} bytes cannot be read ({error})"
+            raise ProtocolError(msg) from error
+        self._heed(peer, report.limit if report.revision == self._memory.revision else 0)
+        for number, usage in self._budget.usages.items():
+            if number in report.reads:
+                usage.ledger.hear(*report.reads[number])
+
+    def _on_link(self, peer: str, up: bool) -> None:
+        if not up:
+            self._heed(peer, 0)
+
+    def _heed(self, peer: str, limit: int) -> None:
+        self._limits[peer] = limit
+        self._budget.heed(min(filter(None, self._limits.values()), default=0))
+
+    # ------------------------------------------------------------ the log of the process
+    def _tell_operator(self) -> None:
+        budget, now = self._budget, self._monotonic()
+        limit, policy = budget.limit, budget.settings.maxmemory_policy
+        if (limit, policy) != self._announced:
+            self._announced = limit, policy
+            given = b",".join(self._memory.settings).decode(errors="replace")
+            self._log.info("memory limit", maxmemory=limit, policy=policy, by_config_set=given or "nothing")
+            if limit and 2 * limit + PROCESS_BYTES > budget.available:
+                self._log.warning(
+                    "maxmemory leaves too little for a snapshot under heavy writes, which may double the data",
+                    maxmemory=limit, available=budget.available,
+                )  # fmt: skip
+        trouble = 2 if self._memory.full else int(budget.warns)
+        if trouble > self._trouble:
+            self._log.warning(_TROUBLES[trouble], used_memory=budget.used, maxmemory=limit, policy=policy)
+        if trouble >= self._trouble or now > self._troubled_at + WARN_AGAIN_S:
+            self._trouble, self._troubled_at = trouble, now

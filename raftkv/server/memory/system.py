@@ -1,0 +1,32 @@
+"""How much memory this process may have before the system ends it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+
+
+def memory_available(root: Path = Path("/")) -> int:
+    """The machine's, or the lowest limit of a control group (version 1 or 2) that this process is in."""
+    limits = [int(text) for text in map(_text, _limit_files(root)) if text.isdigit()]
+    return min([os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), *limits])
+
+
+def _limit_files(root: Path) -> Iterator[Path]:
+    """Of its own group and all above. A container may see its own as the top one, whatever it is called."""
+    for line in _text(root / "proc/self/cgroup").splitlines():
+        _, controllers, name = line.split(":", 2)
+        group = PurePosixPath(name.lstrip("/"))
+        for one in (group, *group.parents):
+            if not controllers:
+                yield root / "sys/fs/cgroup" / one / "memory.max"
+            elif "memory" in controllers.split(","):
+                yield root / "sys/fs/cgroup/memory" / one / "memory.limit_in_bytes"
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text(encoding="utf-8", errors="surrogateescape").strip()
+    except OSError:
+        return ""

@@ -1,0 +1,89 @@
+"""Which keys have to go: for each that must, ``samples`` are drawn by chance, and the coldest of all drawn are taken.
+
+Redis evicts one key at a time and keeps the next best in a pool, which comes to the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from operator import itemgetter
+from random import Random
+from typing import Final
+
+from raftkv.store.usage import Usage
+from raftkv.store.weights import DEADLINE_BYTES
+
+SAMPLES_MAX: Final = 64
+POOL: Final = 8
+"""Keys are drawn for at least so many victims, or one in a few would be a key that is much in use."""
+
+
+class Victims:
+    """One choice, among the databases of ``usages``. The chosen are :attr:`Usage.doomed` until :meth:`release`."""
+
+    def __init__(self, usages: Mapping[int, Usage], policy: str, samples: int, rng: Random) -> None:
+        which, _, self._order = policy.partition("-")
+        self.expiring = which == "volatile"
+        self.keys: dict[int, list[bytes]] = {}
+        self.freed = 0
+        """Bytes."""
+        self._usages = {number: one for number, one in usages.items() if self._order and self._candidates(one)}
+        self._samples = 1 if self._order == "random" else min(samples, SAMPLES_MAX)
+        self._rng = rng
+
+    @property
+    def possible(self) -> bool:
+        """The policy allows to evict some key."""
+        return bool(self._usages)
+
+    def _candidates(self, usage: Usage) -> int:
+        database = usage.database
+        return 0 if database.eventual else database.expires_count if self.expiring else database.size
+
+    def choose(self, wanted: int) -> None:
+        """Until so many bytes are :attr:`freed`, or no key is left that may go."""
+        usages = self._usages.values()
+        if not usages:
+            return
+        candidates = sum(map(self._candidates, usages))
+        mean = sum([one.used for one in usages]) // sum([one.database.size for one in usages])
+        least = POOL
+        while self.freed < wanted:
+            count = (wanted - self.freed) // mean + 1
+            share = max(count, least) * self._samples / candidates
+            found = [(*row, number) for number, one in self._usages.items() for row in self._draw(one, share, count)]
+            if not found:
+                if share >= 1:
+                    return
+                least = 4 * max(count, least)
+            if self._order == "random":
+                self._rng.shuffle(found)
+            else:
+                found.sort(key=itemgetter(0), reverse=True)
+            self._take(found[:count], wanted)
+
+    def _draw(self, usage: Usage, share: float, most: int) -> list[tuple[int, int, bytes]]:
+        """Of that ``share`` of a database's candidates at least the ``most`` coldest: how cold, size, key."""
+        database, ledger = usage.database, usage.ledger
+        count = int(share * self._candidates(usage) + self._rng.random())
+        if self._order == "ttl":
+            keys = database.draw_expiring(count, self._rng)
+            return [(-database.expiries[key], ledger.row(key)[0], key) for key in keys if key not in usage.doomed]
+        among = database.draw_expiring(count, self._rng) if self.expiring else count
+        return ledger.coldest(among, count if self._order == "random" else most, usage.doomed)
+
+    def _take(self, found: list[tuple[int, int, bytes, int]], wanted: int) -> None:
+        states = {n: (one.doomed, one.database.expiries, one.database.key_bytes) for n, one in self._usages.items()}
+        for _, size, key, number in found:
+            doomed, expiries, beside = states[number]
+            if key not in doomed:
+                doomed.add(key)
+                self.keys.setdefault(number, []).append(key)
+                self.freed += size + beside + (2 * DEADLINE_BYTES if key in expiries else 0)
+                if self.freed >= wanted:
+                    return
+
+    def release(self) -> None:
+        """They are gone, or will not go."""
+        for number, keys in self.keys.items():
+            self._usages[number].doomed.difference_update(keys)

@@ -1,0 +1,313 @@
+"""Sizes against tracemalloc, the two ledgers against each other, and replicas under a leader that evicts."""
+
+from __future__ import annotations
+
+import gc
+import tracemalloc
+from random import Random
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftkv import fast
+from raftkv.config import ConfigError, Settings
+from raftkv.config.declared import POLICIES
+from raftkv.errors import CommandError, InvariantError
+from raftkv.fast import plain_ledger
+from raftkv.machine.batch import PLAIN, Group, encode_group, header
+from raftkv.machine.changes import Changes, Interest, Interests
+from raftkv.machine.machine import StateMachine
+from raftkv.machine.memory import MEMORY, evicting, filling, setting
+from raftkv.machine.parts import order
+from raftkv.protocol.encoder import encode_commands
+from raftkv.server.memory import Budget, memory_available
+from raftkv.store.kinds import KINDS
+from raftkv.store.weights import WEIGHTS
+from tests.differential.groups import GROUPS
+from tests.unit.fast_twins import NOW_MS, USUAL
+
+LEDGERS = pytest.mark.parametrize("make", [fast.Ledger, plain_ledger.Ledger], ids=["fast", "plain"])
+
+
+def commands(*lines, database=0):
+    found = [line.encode().split() if isinstance(line, str) else line for line in lines]
+    return Group(PLAIN, database, len(found), encode_commands(found))
+
+
+class Node:
+    """A machine with its budget; ``quick``: it uses the fast path, and answers no writes."""
+
+    def __init__(self, *, quick=True, **own):
+        self.machine = StateMachine(answers_all=not quick)
+        self.budget = Budget(Settings(**own), self.machine, dict, 1 << 30, Random(1))
+        self.machine.memory.on_settings = self.budget.read_settings
+
+    @property
+    def now(self):
+        return NOW_MS + 100 * self.machine.index
+
+    def apply(self, *groups):
+        return self.machine.apply(self.machine.index + 1, header(self.now, 3) + b"".join(map(encode_group, groups)))
+
+    def lead(self, *groups, followers=()):
+        orders, done = self.budget.orders(self.now, 1 << 20) or ([], lambda: None)
+        for one in (self, *followers):
+            one.apply(*orders, *groups)
+            one.budget.look(one.now, 100_000)
+        done()
+
+    def read(self, line):
+        return self.machine.read(0, [line.encode().split()], self.now, Random(1))[0]
+
+    def holds(self, prefix):
+        return len(self.read(f"KEYS {prefix}*"))
+
+
+def sets(prefix, count, more=""):
+    return commands(*(f"SET {prefix}{n} {'v' * 100} {more}" for n in range(count)))
+
+
+# ------------------------------------------------------------------ sizes
+FILLS = {
+    "string": ("APPEND {key} {text}",),
+    "expiring string": ("SET {key} {text} EX 100",),
+    "list": ("RPUSH {key} {text}",),
+    "hash": ("HSET {key} field{n} {text}",),
+    "set": ("SADD {key} {text}",),
+    "zset": ("ZADD {key} {n}.5 {text}",),
+    "zset with index": ("ZADD {key} {n}.5 {text}", "ZRANGE {key} 0 0"),
+    "stream": ("XADD {key} * field {text}",),
+    "stream with group": (
+        "XADD {key} * field {text}",
+        "XGROUP CREATE {key} gg 0",
+        "XREADGROUP GROUP gg cc STREAMS {key} >",
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    ("kind", "keys", "elements"),
+    [
+        (kind, *shape)
+        for kind in FILLS
+        for shape in ((250, 1), (30, 20), (1, 1200))
+        if "expiring" not in kind or shape[1] == 1
+    ],
+)
+def test_memory_usage_is_right_within_a_tenth(kind, keys, elements):
+    node, (fill, *then) = Node(), FILLS[kind]
+    names = [f"{{slot}}:{n}" for n in range(keys)]  # one dict, as full as those of a large database
+
+    def group(names):
+        lines = [fill.format(key=key, n=n, text=f"e{n}" + "x" * (n * n % 97)) for key in names for n in range(elements)]
+        return commands(*lines, *(line.format(key=key) for key in names for line in then))
+
+    node.apply(group(["warm"]))
+    entry = group(names)
+    gc.freeze()  # collections only have to empty the interpreter's lists of free objects
+    gc.collect()
+    tracemalloc.start()
+    try:
+        node.apply(entry)
+        gc.collect()
+        real = sum(-(-one.size // 16) * 16 for one in tracemalloc.take_snapshot().traces)
+    finally:
+        tracemalloc.stop()
+        gc.unfreeze()
+    assert sum(node.read(f"MEMORY USAGE {key}") for key in names) == pytest.approx(real, rel=0.1)
+
+
+def test_each_type_has_a_weight():
+    assert set(WEIGHTS) == {kind.name for kind in KINDS}
+
+
+def test_a_log_entry_sees_nothing_that_only_this_node_knows():
+    found = []
+    for policy in ("noeviction", "allkeys-lru", "allkeys-lfu"):
+        node = Node(quick=False, maxmemory_policy=policy)
+        node.lead(commands("SET key value"))
+        node.read("GET key")
+        node.budget.look(node.now + 5000)
+        found.append(
+            list(map(str, node.apply(commands("MEMORY USAGE key", "OBJECT IDLETIME key", "OBJECT FREQ key"))[0]))
+        )
+    assert found[0] == found[1] == found[2]
+    assert found[0][:2] == ["74", "0"], "as in logs that were written before"
+
+
+def test_a_large_value_whose_elements_grow_is_weighed_again():
+    node = Node(maxmemory="1gb")
+    node.lead(commands(*(f"HSET hash f{n} v" for n in range(1000))))
+    node.lead(commands("HSET hash f500 " + "x" * 1_000_000))
+    assert node.budget.used == pytest.approx(node.read("MEMORY USAGE hash"), abs=16)
+    node.lead(commands("DEL hash"))
+    assert node.budget.used == 0
+
+
+# ------------------------------------------------------------------ ledgers
+@settings(max_examples=5, deadline=None)
+@given(st.integers())
+def test_both_ledgers_know_the_same(seed):
+    rng, twins = Random(seed), (fast.Ledger(1), plain_ledger.Ledger(1))
+    for step in range(6000):
+        key = b"%d" % rng.randrange(1500)
+        calls = [
+            ("stored", key, bytes(rng.randrange(600))),
+            ("stored", key, {}),
+            ("use", key, True),
+            ("resize", key, step),
+        ]
+        name, *words = rng.choice([*calls, ("hear", [key], b"\x09"), *[("forget", key)] * (1 if step < 3000 else 20)])
+        for one in twins:
+            one.now_ms, one.by_frequency, one.decay_ms = step, True, 700
+            getattr(one, name)(*words)
+        quick, slow = ((one.total, len(one), one.row(key), one.take_reads()) for one in twins)
+        assert quick == slow
+    quick, slow = ((sorted(one.coldest(9999, 9999, {b"1"})), one.changed) for one in twins)
+    assert quick == slow
+
+
+@LEDGERS
+def test_the_counter_grows_slowly_and_decays(make):
+    ledger = make(1)
+    ledger.by_frequency, ledger.log_factor, ledger.decay_ms = True, 10, 60_000
+    ledger.stored(b"k", b"v")
+    for _ in range(1000):
+        ledger.use(b"k", False)
+    count = ledger.row(b"k")[2]
+    assert 14 <= count <= 25
+    ledger.now_ms = 180_000
+    assert ledger.row(b"k")[1:] == (180_000, count - 3)
+
+
+@pytest.mark.parametrize("quick", [True, False])
+def test_a_command_is_one_use_and_a_look_is_none(quick):
+    node = Node(quick=quick, maxmemory_policy="allkeys-lfu", lfu_log_factor=0, lfu_decay_time=0)
+    node.lead(commands("SET old 1", "FLUSHALL", "SET key 1", "INCR key", "GET key", "TOUCH key", "EXPIRE key 99"))
+    node.lead(commands("EXISTS key", "TYPE key", "TTL key", "MEMORY USAGE key", "SCAN 0 TYPE string"))
+    assert node.read("OBJECT FREQ key") == 5 + 4
+
+
+# ------------------------------------------------------------------ eviction
+@pytest.mark.parametrize("policy", POLICIES)
+def test_replicas_stay_equal_and_count_right_whoever_leads(policy):
+    rng = Random(policy)
+    nodes = [Node(quick=quick, maxmemory=3000, maxmemory_policy=policy) for quick in (True, False)]
+    blind, was_full = Node(), False
+    for step in range(60):
+        leader, other = rng.sample(nodes, 2)
+        random = commands(*rng.choice((USUAL, rng.choice(GROUPS))).generate(rng, 20), database=rng.randrange(2))
+        leader.lead(sets(f"{step}:", 3, "EX 100"), random, followers=(other, blind))
+        was_full |= blind.machine.memory.full
+        if step == 30:
+            other.machine.load(list(leader.machine.dump()))
+        for usage in leader.budget.usages.values():
+            assert len(usage.ledger) == usage.database.size
+    assert len({(one.machine.digest(), one.machine.memory.sum) for one in (*nodes, blind)}) == 1
+    assert was_full if policy == "noeviction" else blind.machine.memory.evicted_keys
+    for usage in nodes[0].budget.usages.values():
+        real = sum(usage.database.weigh(*item) for item in usage.database.items())
+        assert usage.ledger.total == pytest.approx(real, rel=0.2)  # a read may have built an index
+
+
+@pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu", "volatile-lru", "volatile-lfu", "volatile-ttl"])
+def test_the_right_keys_stay(policy):
+    node = Node(maxmemory="500kb", maxmemory_policy=policy)
+    node.lead(sets("hot", 100, "EX 9000"), sets("lasting", 100))
+    for step in range(60):
+        node.read("MGET " + " ".join(f"hot{n}" for n in range(100)))
+        node.lead(sets(f"cold{step}:", 50, "EX 100"))
+    node.lead()
+    assert 0 <= node.budget.limit - node.budget.used < 1000
+    assert node.holds("hot") == 100
+    assert node.holds("lasting") == 100 if policy.startswith("volatile") else node.holds("lasting") < 10
+
+
+def test_a_key_that_has_lost_its_deadline_meanwhile_stays():
+    node = Node(maxmemory=1, maxmemory_policy="volatile-lru")
+    node.lead(sets("key", 3, "EX 100"))
+    orders, _ = node.budget.orders(node.now, 0)
+    node.apply(commands("PERSIST key0", "SET key1 new"), *orders)
+    assert sorted(node.read("KEYS *")) == [b"key0", b"key1"]
+
+
+def test_an_order_is_void_when_the_settings_have_changed_meanwhile():
+    node = Node(maxmemory=1, maxmemory_policy="allkeys-lru")
+    node.lead(sets("key", 3))
+    orders, _ = node.budget.orders(node.now, 0)
+    node.apply(setting({"maxmemory_policy": "noeviction"}), *orders)
+    assert node.holds("key") == 3
+
+
+def test_room_that_is_being_made_is_made_again_only_if_that_fails():
+    node = Node(maxmemory="10kb", maxmemory_policy="allkeys-random")
+    node.lead(sets("key", 100))
+    _, failed = node.budget.orders(node.now, 0)
+    assert node.budget.orders(node.now, 0) is None
+    failed()
+    assert node.budget.orders(node.now, 0) is not None
+
+
+def test_a_limit_on_much_data_is_reached_in_steps_without_refusals():
+    node = Node()
+    node.lead(sets("key", 20_000), setting({"maxmemory": "1mb", "maxmemory_policy": "allkeys-lru"}))
+    assert not node.budget.complete
+    while node.budget.is_due or not node.budget.complete:
+        before = node.read("DBSIZE")
+        node.lead()
+        assert before - node.read("DBSIZE") < 3000
+        assert not node.machine.memory.full
+    assert 0 <= node.budget.limit - node.budget.used < 1000
+    node.lead(setting({"maxmemory": "", "maxmemory_policy": ""}))
+    assert (node.machine.keyspace[0].ledger, node.machine.memory.packed()) == (None, b"")
+
+
+def test_watchers_hear_the_cause():
+    node, interests = Node(), Interests()
+    interests.add("me", [Interest(0, b"key", True)])
+    changes = Changes(node.machine, interests)
+    node.apply(sets("key", 2))
+    node.machine.observe(changes, wanted=True)
+    node.apply(evicting(0, [b"key1", b"key7"], 0, expiring=False))
+    assert changes.take() == {2: [(0, b"key1", b"evicted", b"none", None, None)]}
+
+
+def test_nonsense_is_an_answer_in_an_order_and_damage_in_a_snapshot():
+    node = Node()
+    for words in ((), (b"FULL",), (b"SET", b"maxmemory"), (b"EVICT", b"0", b"ALL")):
+        assert isinstance(node.apply(order(MEMORY, *words))[0], CommandError)
+    node.apply(setting({"maxmemory_policy": "of-tomorrow"}), filling(full=True))
+    assert node.budget.settings.maxmemory_policy == "noeviction"
+    packed = node.machine.memory.packed()
+    for end in range(1, len(packed)):
+        with pytest.raises(InvariantError):
+            node.machine.memory.restore(packed[:end], node.machine.keyspace)
+
+
+# ------------------------------------------------------------------ limits
+@pytest.mark.parametrize(
+    ("groups", "files"),
+    [
+        ("0::/", {"memory.max": "4096"}),
+        ("0::/pod/box", {"pod/memory.max": "4096", "pod/box/memory.max": "max"}),
+        ("5:cpu:/x\n4:memory:/docker/abc\n0::/", {"memory/memory.limit_in_bytes": "4096"}),
+        (
+            "4:memory:/a:b",
+            {"memory/memory.limit_in_bytes": str(2**63 - 4096), "memory/a:b/memory.limit_in_bytes": "4096"},
+        ),
+    ],
+)
+def test_the_limit_of_a_control_group_is_found(tmp_path, groups, files):
+    assert memory_available(tmp_path) > 1 << 28
+    for name, text in {"proc/self/cgroup": groups, **{f"sys/fs/cgroup/{n}": t for n, t in files.items()}}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text + "\n")
+    assert memory_available(tmp_path) == 4096
+
+
+def test_a_limit_is_bytes_or_a_share():
+    assert [Node(maxmemory=one).budget.limit >> 20 for one in ("512MB", "75%", 0)] == [512, 768, 0]
+    for wrong in ("0%", "101%", "%", "-1", "much"):
+        with pytest.raises(ConfigError, match="1% to 100%"):
+            Settings(maxmemory=wrong)
