@@ -16,7 +16,7 @@ from typing import Any, Final
 import redis
 
 from benchmarks.processor import Meter
-from benchmarks.systems import LOOPBACK, RaftKV, RedisAlone, resident_mib
+from benchmarks.systems import RaftKV, RedisAlone, resident_mib
 from raftkv.config_values import MIB
 
 KEYS: Final = 200_000
@@ -33,7 +33,7 @@ ROUNDS: Final = 3
 
 
 def _connect(port: int) -> Any:
-    return redis.Redis(LOOPBACK, port)
+    return redis.Redis("127.0.0.1", port)
 
 
 def _begin(client: Any, limit: int, policy: str) -> None:
@@ -92,9 +92,9 @@ def _load(port: int, requests: int, keys: int, *words: str) -> list[str]:
 
 def microseconds(system: RaftKV | RedisAlone, limit: int, keys: int, words: Sequence[str]) -> float:
     """Of all processes together, for one command."""
-    port, requests = system.port, 300_000
+    port, requests = system.port, 160_000
     _begin(_connect(port), limit, "allkeys-lru" if limit else "noeviction")
-    subprocess.run(_load(port, 100_000, keys, "-t", "set", "-d", "64"), check=True, capture_output=True)
+    subprocess.run(_load(port, 60_000, keys, "-t", "set", "-d", "64"), check=True, capture_output=True)
     roles = system.roles()
     meter = Meter(roles)
     subprocess.run(_load(port, requests, keys, *words), check=True, capture_output=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 from hashlib import sha1
 from typing import Any, Final, NamedTuple
 
@@ -72,7 +73,7 @@ class ScriptRuns:
         return found
 
     def run(
-        self, ctx: Context, program: Program, argv: Argv, count: int, flags: frozenset[bytes] | None, *, reads: bool
+        self, ctx: Context, program: Program, argv: Argv, count: int, flags: Collection[bytes] | None, *, reads: bool
     ) -> Reply:
         """``argv`` is ``COMMAND name numkeys [key ...] [arg ...]``, of which ``count`` are keys."""
         database, full = ctx.db_index, ctx.full

@@ -331,6 +331,25 @@ static PyObject *run_each(PyObject *Py_UNUSED(module), PyObject *const *args, Py
     return NULL;
 }
 
+static inline int slot_of_key(PyObject *key) { return slot_of(&(Word){PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)}); }
+
+/* Ask for the memory of a window of keys, from `from` on; victims are never in the cache. */
+static void fetch_victims(const Run *run, PyObject *keys, Py_ssize_t from)
+{
+    Ready ready[WINDOW];
+    int count = 0;
+    for (; count < WINDOW && from + count < PyList_GET_SIZE(keys); count++) {
+        PyObject *key = PyList_GET_ITEM(keys, from + count);
+        if (!PyBytes_CheckExact(key))
+            break;
+        ready[count].call.slot = slot_of_key(key);
+        __builtin_prefetch(slot_dict(run, ready[count].call.slot));
+        if (run->ledger)
+            ledger_prefetch(run->ledger, key);
+    }
+    fetch_keys(run, ready, count);
+}
+
 static PyObject *delete_keys(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
 {
     Py_ssize_t done = 0;
@@ -346,9 +365,9 @@ static PyObject *delete_keys(PyObject *Py_UNUSED(module), PyObject *const *args,
         int slot;
         if (!is_string(key) || (run.awaited && PyDict_Contains(run.awaited, key)))
             break;
-        if (run.ledger)
-            ledger_prefetch(run.ledger, key);
-        slot = slot_of(&(Word){PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)});
+        if (done % WINDOW == 0)
+            fetch_victims(&run, args[0], done);
+        slot = slot_of_key(key);
         if (PyDict_Contains(slot_dict(&run, slot), key) && drop(&run, slot, key) != DONE)
             break;
     }
@@ -396,7 +415,7 @@ static int constants_begin(void)
         {&name_popleft, "popleft"}, {&name_members, "_members"},      {&name_positions, "_positions"},
         {&name_scores, "_scores"},  {&name_add, "add"},               {&name_discard, "discard"},
         {&name_remove, "remove"},   {&name_slice, "slice"},           {&name_counts, "_counts"},
-        {&name_blocks, "blocks"},
+        {&name_blocks, "blocks"},   {&name_sizeof, "__sizeof__"},
     };
     for (size_t i = 0; i < sizeof methods / sizeof methods[0]; i++)
         if (!(*methods[i].place = PyUnicode_InternFromString(methods[i].text)))

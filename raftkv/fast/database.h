@@ -136,7 +136,7 @@ static inline void mark(const Run *run, int slot, PyObject *key)
 {
     tell(run, slot, key);
     if (run->ledger)
-        (void)PySet_Add(run->ledger->changed, key);
+        ledger_changed(run->ledger, key, PyDict_GetItemWithError(slot_dict(run, slot), key));
 }
 
 /* Store a value; a deadline that the key has stays. */

@@ -5,7 +5,7 @@
 
 #include "database.h"
 
-static PyObject *heappush, *deque_type;
+static PyObject *heappush;
 
 /* ---------------------------------------------------------------- existence */
 static Outcome exists(Run *run, const Call *call)

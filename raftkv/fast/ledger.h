@@ -18,8 +18,12 @@ enum {
     COUNT_MAX = 255,
     READS_MAX = 2048,
     READ_KEY_BYTES_MAX = 1024,
-    NEIGHBOURS = 4, /* rows that are drawn together: they share a line or two of the processor's cache */
+    AT_ONCE_MAX = 32, /* elements of a container that is weighed here */
+    GC_BYTES = 16,
+    NEIGHBOURS = 8, /* rows that are drawn together: they share lines of the processor's cache */
 };
+
+static PyObject *deque_type, *name_sizeof;
 
 typedef struct {
     PyObject *key; /* NULL: the place is free */
@@ -56,7 +60,7 @@ static int is_string(PyObject *string)
     return PyBytes_CheckExact(string);
 }
 
-static PyObject *weigh(PyObject *Py_UNUSED(module), PyObject *strings)
+static long long strings_bytes(PyObject *strings)
 {
     PyObject *walk = PyObject_GetIter(strings), *one;
     long long total = 0;
@@ -68,6 +72,12 @@ static PyObject *weigh(PyObject *Py_UNUSED(module), PyObject *strings)
         Py_DECREF(one);
     }
     Py_XDECREF(walk);
+    return total;
+}
+
+static PyObject *weigh(PyObject *Py_UNUSED(module), PyObject *strings)
+{
+    long long total = strings_bytes(strings);
     return PyErr_Occurred() ? NULL : PyLong_FromLongLong(total);
 }
 
@@ -206,6 +216,7 @@ static inline void ledger_use(Ledger *ledger, PyObject *key, int local)
         row->untold = !PyList_Append(ledger->reads, row->key);
 }
 
+/* Of a container, whoever calls this says afterwards that it has changed. */
 static inline void ledger_stored(Ledger *ledger, PyObject *key, PyObject *value)
 {
     Note *row = note_of(ledger, key);
@@ -215,9 +226,31 @@ static inline void ledger_stored(Ledger *ledger, PyObject *key, PyObject *value)
     else if (!(row = add_note(ledger, key)))
         return;
     set_size(ledger, row, container ? 0 : string_bytes(key) + string_bytes(value));
-    if (container || row->container)
+    if (row->container)
         (void)PySet_Add(ledger->changed, key);
     row->container = container;
+}
+
+/* A small hash or list is weighed while it is in the processor's cache, as store/weights.py would do it later. */
+static void ledger_changed(Ledger *ledger, PyObject *key, PyObject *value)
+{
+    Note *row = value ? note_of(ledger, key) : NULL;
+    PyObject *own, *field, *held;
+    long long size;
+    if (!row || !(PyDict_CheckExact(value) || (PyObject *)Py_TYPE(value) == deque_type) || PyObject_Size(value) > AT_ONCE_MAX) {
+        (void)PySet_Add(ledger->changed, key);
+        return;
+    }
+    if (PyErr_Occurred() || !(own = PyObject_CallMethodNoArgs(value, name_sizeof)))
+        return;
+    size = string_bytes(key) + GC_BYTES + PyLong_AsLongLong(own);
+    Py_DECREF(own);
+    if (PyDict_CheckExact(value))
+        for (Py_ssize_t at = 0; PyDict_Next(value, &at, &field, &held);)
+            size += string_bytes(field) + string_bytes(held);
+    else
+        size += strings_bytes(value);
+    set_size(ledger, row, size);
 }
 
 static inline void ledger_forget(Ledger *ledger, PyObject *key)
@@ -237,10 +270,17 @@ typedef struct {
     const Note *row;
 } Drawn;
 
-static int colder_first(const void *one, const void *other)
+/* Of a heap with the coldest on top: only a few of all that are drawn are needed in order. */
+static void sink(Drawn *heap, Py_ssize_t count, Py_ssize_t at)
 {
-    uint64_t a = ((const Drawn *)one)->cold, b = ((const Drawn *)other)->cold;
-    return (a < b) - (a > b);
+    Drawn one = heap[at];
+    for (Py_ssize_t below; (below = 2 * at + 1) < count; at = below) {
+        below += below + 1 < count && heap[below + 1].cold > heap[below].cold;
+        if (heap[below].cold <= one.cold)
+            break;
+        heap[at] = heap[below];
+    }
+    heap[at] = one;
 }
 
 /* So many rows by chance; each once if that is all of them. */
@@ -287,15 +327,21 @@ static PyObject *Ledger_coldest(Ledger *self, PyObject *args)
         draw_rows(self, drawn, count);
     for (Drawn *one = drawn; one < drawn + count; one++)
         one->cold = (self->by_frequency ? (uint64_t)(COUNT_MAX - count_of(self, one->row)) << 48 : 0) + idle_ms(self, one->row);
-    qsort(drawn, count, sizeof(Drawn), colder_first);
+    for (Py_ssize_t at = count / 2; at--;)
+        sink(drawn, count, at);
     found = PyErr_Occurred() ? NULL : PyList_New(0);
-    for (Drawn *one = drawn; found && one < drawn + count && PyList_GET_SIZE(found) < most; one++)
-        if (!PySet_Contains(spared, one->row->key)) {
-            PyObject *made = Py_BuildValue("(LLO)", (long long)one->cold, (long long)one->row->grains * GRAIN, one->row->key);
+    while (found && count && PyList_GET_SIZE(found) < most) {
+        Drawn one = drawn[0];
+        drawn[0] = drawn[--count];
+        sink(drawn, count, 0);
+        __builtin_prefetch(drawn[0].row->key);
+        if (!PySet_Contains(spared, one.row->key)) {
+            PyObject *made = Py_BuildValue("(LLO)", (long long)one.cold, (long long)one.row->grains * GRAIN, one.row->key);
             if (!made || PyList_Append(found, made))
                 Py_CLEAR(found);
             Py_XDECREF(made);
         }
+    }
     PyMem_Free(drawn);
     return found;
 }
@@ -312,8 +358,11 @@ static int is_key_and_more(PyObject *const *args, Py_ssize_t nargs)
 
 static PyObject *Ledger_stored(Ledger *self, PyObject *const *args, Py_ssize_t nargs)
 {
-    if (is_key_and_more(args, nargs))
-        ledger_stored(self, args[0], args[1]);
+    if (!is_key_and_more(args, nargs))
+        return NULL;
+    ledger_stored(self, args[0], args[1]);
+    if (!PyBytes_CheckExact(args[1]))
+        (void)PySet_Add(self->changed, args[0]);
     return nothing();
 }
 

@@ -136,6 +136,15 @@ def test_a_log_entry_sees_nothing_that_only_this_node_knows():
     assert found[0][:2] == ["74", "0"], "as in logs that were written before"
 
 
+def test_the_fast_path_weighs_as_python_does():
+    node = Node(maxmemory="1gb")
+    for line in ("HSET hash f{0} value{0}", "RPUSH list value{0}", "HDEL hash f{0}", "LPOP list"):
+        for n in range(80):
+            node.lead(commands(line.format(n)))
+            weighed = sum(node.read(f"MEMORY USAGE {key}") or 0 for key in ("hash", "list"))
+            assert 0 <= weighed - node.budget.used < 32
+
+
 def test_a_large_value_whose_elements_grow_is_weighed_again():
     node = Node(maxmemory="1gb")
     node.lead(commands(*(f"HSET hash f{n} v" for n in range(1000))))

@@ -49,7 +49,7 @@ def _is_what_is_fixed(settings: Settings, name: str, value: str) -> bool:
 
 
 @command("CONFIG SET", arity=-4, flags=_FLAGS, group="server", since="2.0.0", scope="server",
-         syntax="parameter value [parameter value ...]", summary="Change settings of this node until it stops; those of memory, of the cluster for good.",
+         syntax="parameter value [parameter value ...]", summary="Change settings of this node until it stops; those of memory change on all nodes, and stay.",
          complexity="O(N) with N the number of settings given")  # fmt: skip
 def config_set(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     if len(argv) % 2:

@@ -94,7 +94,7 @@ class EventualDatabases:
         self._early: list[_Early] = []
         self.publish: Publish | None = None
         """Tells all subscribers what scripts publish: only this node runs them."""
-        self.is_full: Callable[[], bool] = bool
+        self.is_full: Callable[[], bool] = lambda: False
         """Whether commands that may take memory are refused now."""
         self.store = saved.store
         self.exchange = Exchange(self.store, self._send, self._records_came, _limits(settings))
