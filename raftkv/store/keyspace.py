@@ -87,7 +87,18 @@ class Database:
     eventual: ClassVar[bool] = False
     """It has to know more of some commands than which keys they have changed."""
 
-    __slots__ = ("_buckets", "_dirty", "_expires", "_heap", "_keyspace", "awaited", "collections", "ledger", "size", "watched")
+    __slots__ = (
+        "_buckets",
+        "_dirty",
+        "_expires",
+        "_heap",
+        "_keyspace",
+        "awaited",
+        "collections",
+        "ledger",
+        "size",
+        "watched",
+    )
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace

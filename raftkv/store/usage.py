@@ -43,10 +43,20 @@ class Usage:
         return self._slot == SLOTS
 
     @property
+    def key_bytes(self) -> int:
+        """What a key takes beside its size in the ledger, with an equal share of the indexes over documents."""
+        return self.database.key_bytes + self._indexes // max(self.database.size, 1)
+
+    @property
+    def _indexes(self) -> int:
+        return 0 if self.database.collections is None else self.database.collections.memory
+
+    @property
     def used(self) -> int:
         """Bytes, as of the last :meth:`settle`. A deadline counts twice: the heap keeps as many that are void."""
         database = self.database
-        return self.ledger.total + database.key_bytes * database.size + 2 * DEADLINE_BYTES * database.expires_count
+        keys, deadlines = database.key_bytes * database.size, 2 * DEADLINE_BYTES * database.expires_count
+        return self.ledger.total + keys + deadlines + self._indexes
 
     def count(self, keys: int) -> None:
         """Go on with about so many of the keys that were there before."""

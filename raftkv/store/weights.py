@@ -11,6 +11,7 @@ from itertools import islice
 from sys import getsizeof
 from typing import Any, Final, NamedTuple
 
+from raftkv.documents.document import TYPE_NAME
 from raftkv.fast import FORM, weigh
 from raftkv.fast.plain_ledger import GRAIN
 from raftkv.store.kinds import kind_of
@@ -76,6 +77,7 @@ WEIGHTS: Final = {
     "set": Weight(_set),
     "zset": Weight(_zset),
     "stream": Weight(_stream),
+    TYPE_NAME: Weight(lambda value, _: value.memory, walks=False),
 }
 """A row for each of :data:`raftkv.store.kinds.KINDS`."""
 

@@ -57,12 +57,13 @@ USUAL = Group(
 class Twins:
     """The same commands on two states: from their bytes, and one by one by their functions."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, counted: bool = False) -> None:
         self.quick, self.slow = StateMachine(), StateMachine()
         self.heard: tuple[set[bytes], set[bytes]] = set(), set()
         """Keys that each has told of: they decide about transactions, so that replicas must agree."""
         for machine, heard in zip((self.quick, self.slow), self.heard, strict=True):
             machine.keyspace[0].watched = heard.add
+        self.quick.keyspace[0].ledger = fast.Ledger(1) if counted else None
 
     def now(self, machine: StateMachine, moment: int) -> Context:
         """What commands see at ``moment`` ms after the beginning, or later if time has passed that."""
@@ -107,6 +108,7 @@ class Twins:
         assert self.quick.digest() == self.slow.digest(), "a slot was changed and not marked"
         for quick, slow in zip(self.quick.keyspace.databases, self.slow.keyspace.databases, strict=True):
             assert quick.size == slow.size
+            assert quick.ledger is None or len(quick.ledger) == quick.size
             assert quick.expiries == slow.expiries
             if slow.size:
                 assert list(quick.items()) == list(slow.items())
@@ -195,7 +197,7 @@ def main(seconds: float, seed: int) -> None:
     assert fast.FORM == "c"
     rounds = 0
     while time.process_time() < seconds:
-        rng, twins = Random(seed), Twins()
+        rng, twins = Random(seed), Twins(counted=seed % 2 == 1)
         try:
             twins.play(rng, 30)
             for _ in range(60):

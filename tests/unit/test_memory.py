@@ -77,6 +77,7 @@ FILLS = {
     "set": ("SADD {key} {text}",),
     "zset": ("ZADD {key} {n}.5 {text}",),
     "zset with index": ("ZADD {key} {n}.5 {text}", "ZRANGE {key} 0 0"),
+    "document": ('JSON.MERGE {key} $ {{"field{n}":"{text}"}}',),
     "stream": ("XADD {key} * field {text}",),
     "stream with group": (
         "XADD {key} * field {text}",
@@ -270,6 +271,16 @@ def test_a_limit_on_much_data_is_reached_in_steps_without_refusals():
     assert 0 <= node.budget.limit - node.budget.used < 1000
     node.lead(setting({"maxmemory": "", "maxmemory_policy": ""}))
     assert (node.machine.keyspace[0].ledger, node.machine.memory.packed()) == (None, b"")
+
+
+def test_an_index_counts_and_loses_what_is_evicted():
+    node = Node(maxmemory_policy="allkeys-lru")
+    node.lead(commands(*(f'JSON.SET users:{n} $ {{"age":{n}}}' for n in range(200))))
+    before = node.budget.used
+    node.lead(commands("JSON.INDEX ADD users $.age"), setting({"maxmemory": str(before)}))
+    node.lead()
+    assert node.budget.used == pytest.approx(before, rel=0.02)
+    assert len(node.machine.keyspace[0].collections.by_name[b"users"].keys) == node.holds("users") < 150
 
 
 def test_watchers_hear_the_cause():

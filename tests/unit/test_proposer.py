@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings
@@ -11,6 +12,7 @@ from hypothesis import strategies as st
 from raftkv.errors import BusyError, NoLeaderError, UnknownOutcomeError
 from raftkv.machine.batch import DIGEST, OPEN, PLAIN, TICK, TXN, Group, commands_in, groups, stamp_of
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.memory import filling
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.replies import OK
 from raftkv.server.clients.tickets import GroupTicket, Ticket
@@ -113,6 +115,16 @@ def group_ticket(group, commands, got):
 
 def keys_of(entry):
     return [[argv[1] for argv in commands_in(group)] for group in groups(entry)]
+
+
+def test_a_preface_comes_first_and_never_goes_to_another_leader():
+    world, ticket, over = World(), sets(b"a"), []
+    world.proposer.governor = SimpleNamespace(preface=lambda _: ([filling(full=True)] * 2, lambda: over.append(1)))
+    world.add(ticket)
+    world.turn()
+    assert (world.entries[0][1], keys_of(world.entries[0])) == (3, [[b"FULL"], [b"FULL"], [b"a"]])
+    world.fail(NoLeaderError("deposed"))
+    assert (world.refused, over) == ([[ticket]], [1])
 
 
 def test_all_that_arrives_in_one_turn_is_one_entry_and_one_group():

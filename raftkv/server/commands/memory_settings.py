@@ -9,8 +9,7 @@ from typing import Final
 from raftkv.config import CLUSTER_WIDE, SETTINGS, change_all
 from raftkv.machine.memory import setting
 from raftkv.replicator import Applied
-from raftkv.server.clients import GroupTicket
-from raftkv.server.commands.common import completed
+from raftkv.server.clients import GroupTicket, completed
 from raftkv.server.context import Node
 
 OWN: Final = "default"

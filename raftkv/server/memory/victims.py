@@ -73,7 +73,7 @@ class Victims:
         return ledger.coldest(among, count if self._order == "random" else most, usage.doomed)
 
     def _take(self, found: list[tuple[int, int, bytes, int]], wanted: int) -> None:
-        states = {n: (one.doomed, one.database.expiries, one.database.key_bytes) for n, one in self._usages.items()}
+        states = {n: (one.doomed, one.database.expiries, one.key_bytes) for n, one in self._usages.items()}
         for _, size, key, number in found:
             doomed, expiries, beside = states[number]
             if key not in doomed:
