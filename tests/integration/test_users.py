@@ -243,6 +243,7 @@ def test_a_node_that_has_missed_the_first_users_lets_no_stranger_at_the_data(clu
     stranger = at(cluster, away)
     wait_until(lambda: stranger.call("PING") == "PONG", "it serves")
     stranger.send(encode(["SET", "by", "stranger"]))
+    at(cluster, away).send(encode(["CONFIG", "SET", "maxmemory", "1gb"]))
     for place in others:
         cluster.resume(place)
     with pytest.raises(ConnectionError):
@@ -251,6 +252,7 @@ def test_a_node_that_has_missed_the_first_users_lets_no_stranger_at_the_data(clu
     cluster.password = TOKEN
     cluster.wait_ready()
     assert root.ask("GET", "by") is None
+    assert root.ask("CONFIG", "GET", "maxmemory")[1] == b"0"
 
     root.ask("ACL", "SETUSER", "ada", "on", ">chosen", "role:readonly")
     cluster.kill(0, 1, 2)

@@ -13,6 +13,7 @@ from raftkv.machine.batch import SESSION_ID_BYTES
 from raftkv.machine.sessions import SessionError
 from raftkv.server.access import signature
 from raftkv.server.clients import LINEARIZABLE, Client
+from raftkv.server.commands.memory_settings import is_shared
 from raftkv.server.connections.host import Host
 from raftkv.server.connections.sessions import RUN
 
@@ -64,6 +65,8 @@ def needs_cluster(client: Client, command: Command, argv: Argv) -> bool:
     if not client.authenticated:
         return False
     if client.transaction is None:
+        if command.full_name == "CONFIG SET":
+            return any(is_shared(name.decode(errors="replace")) for name in argv[2::2])
         return command.full_name in _ABOUT_THE_CLUSTER or _is_ordered(client, command)
     queued = map(lookup, client.transaction)
     return ends_transaction(command, argv) and any(_is_ordered(client, one) for one in (command, *queued))
