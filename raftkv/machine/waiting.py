@@ -269,12 +269,17 @@ class Waiting:
     def _bring_back(self, context: Context, wait: Wait) -> None:
         """As if nobody had taken it, as far as that is possible now."""
         before, context.db_index = context.db_index, wait.database
-        full, context.full = context.full, False  # an element must not be lost for want of memory
+        full, context.full = context.full, False  # an element must not be lost for want of memory,
+        refusal = self._runner.refusal if context.version > 2 else None  # nor of disk; older nodes do lose it
+        if refusal is not None:
+            self._runner.refuse(None)
         for argv in wait.undo:
             (reply,) = self._runner.run_together(context, (argv,))
             if not reply or isinstance(reply, CommandError):
                 break  # something else is at that key now
         context.db_index, context.full = before, full
+        if refusal is not None:
+            self._runner.refuse(refusal)
         if wait.run is not None:
             self._sessions.forget(wait.run)
 

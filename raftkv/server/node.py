@@ -118,7 +118,9 @@ class ServerNode:
             raft, machine, self._proposer, clock, metrics, loop.call_soon, request_s=request_s, account=self.account
         )
         self._ticker = Ticker(raft, machine, self._time, self.forwarder.submit)
-        self._waiting = WaitingClients(raft, machine, self._time, self._ticker, self.forwarder.submit, request_s)
+        self._waiting = WaitingClients(
+            raft, machine, self._time, self._ticker, self.forwarder.submit, request_s, self._proposer.header
+        )
         rng = Random()  # noqa: S311 -- SRANDMEMBER & co
         self.readers = Readers(raft, machine, rng, loop.call_soon, self.account, self._ticker.tick)
         self.routing = Routing(settings, clock, raft, machine, self.client_address)
@@ -174,6 +176,7 @@ class ServerNode:
         raft, machine, metrics = self.raft, self.machine, self.metrics
         machine.on_modes = self._on_modes
         machine.publish = self.pubsub.published_here
+        self._proposer.all_read_version_3 = lambda: not self.registrar.older_members()
         machine.refused = self.guard.refused_in_script
         metrics.raft_events = raft.replica.core.counters
         raft.replica.on_applied = metrics.apply_seconds.observe

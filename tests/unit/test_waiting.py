@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.errors import InvariantError
 from raftkv.machine import waiting
-from raftkv.machine.batch import OPEN, PLAIN, TXN, WAITING, Group, Run, encode_group, header
+from raftkv.machine.batch import ALARM, OPEN, PLAIN, TXN, WAITING, Group, Run, encode_group, header
 from raftkv.machine.events import Events
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
@@ -36,8 +36,8 @@ class Stage:
     def replaced(self) -> None:
         self.got = {}
 
-    def order(self, *groups: Group):
-        entry = header(self.now_ms) + b"".join(map(encode_group, groups))
+    def order(self, *groups: Group, version: int = 1):
+        entry = header(self.now_ms, version) + b"".join(map(encode_group, groups))
         for group in groups:
             StateMachine().examine(group)
         return self.machine.apply(self.machine.index + 1, entry)
@@ -123,6 +123,15 @@ def test_everything_that_is_taken_can_go_back(stage: Stage, filled: str, command
     stage.order(waiting.leaving(b"n1/a", 1, 0))
     assert stage.do(there) == before
     assert stage.do("EXISTS r") == [0]
+
+
+@pytest.mark.parametrize(("version", "left"), [(3, [b"a"]), (2, [])])
+def test_a_full_disk_keeps_no_element_from_going_back_but_in_old_logs(stage: Stage, version: int, left: list) -> None:
+    stage.ask(1, "BLPOP q 0")
+    stage.do("RPUSH q a")
+    stage.order(Group(ALARM, 0, 1, encode_commands([words("RAISE n2 NOSPACE full")])))
+    stage.order(waiting.leaving(b"n1/a", 1, 0), version=version)
+    assert stage.do("RPUSH q b; LRANGE q 0 -1") == [stage.machine.refusal, left]
 
 
 def test_the_next_one_gets_what_went_back(stage: Stage) -> None:

@@ -185,9 +185,13 @@ class Registrar:
             raise result
         return int(result)
 
-    def _check_versions(self) -> None:
+    def older_members(self) -> list[str]:
+        """Those that are known to be of a version without users, and so without log entries of version 3."""
         known = self._raft.links.info
-        old = [peer for peer in self._raft.status().peers if peer in known and KNOWS_USERS not in known[peer].speaks]
+        return [peer for peer in self._raft.status().peers if peer in known and KNOWS_USERS not in known[peer].speaks]
+
+    def _check_versions(self) -> None:
+        old = self.older_members()
         if old:
             raise CommandError(f"{', '.join(old)} would stop at a change of users: upgrade all members first")
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
-from raftkv.machine.batch import Group, encode_group, header
+from raftkv.machine.batch import Group, encode_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.vocabulary import GROUP_VERSIONS
 from raftkv.replicator import Applied
@@ -26,11 +26,11 @@ class WaitingClients:
 
     def __init__(
         self, raft: RaftNode, machine: StateMachine, time: LeaderTime, ticker: Ticker, submit: Callable[[Ticket], None],
-        request_s: float,
+        request_s: float, header: Callable[[int], bytes],
     ) -> None:  # fmt: skip
         """``submit`` brings a write to the leader, wherever it is."""
         self._raft = raft
-        self._time = time
+        self._header = header
         self._submit = submit
         loop = asyncio.get_running_loop()
         self.waiters = Waiters(
@@ -47,7 +47,7 @@ class WaitingClients:
         self._submit(GroupTicket(group, [], 2, done))
 
     def _propose(self, group: Group, done: Applied) -> None:
-        entry = header(self._time.wall_ms(), GROUP_VERSIONS[group.kind]) + encode_group(group)
+        entry = self._header(GROUP_VERSIONS[group.kind]) + encode_group(group)
         self._raft.propose(entry, done)
 
     # ------------------------------------------------------------ events

@@ -14,7 +14,7 @@ from raftkv.clock import Clock
 from raftkv.consensus.messages import ENTRY_BYTES_MAX
 from raftkv.errors import BusyError, RaftKVError
 from raftkv.machine.answers import Apart
-from raftkv.machine.batch import DIGEST, TICK, TXN, Group, encode_group, header, plain
+from raftkv.machine.batch import DIGEST, TICK, TXN, WAITING, Group, encode_group, header, plain
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.vocabulary import GROUP_VERSIONS, UNSEEN, version_for
 from raftkv.protocol.encoder import encode_commands
@@ -77,6 +77,7 @@ class Proposer:
         self._in_flight = self._in_flight_bytes = 0
         self._scheduled = False
         self.governor: Governor | None = None
+        self.all_read_version_3: Callable[[], bool] = lambda: False
 
     def add(self, ticket: Ticket) -> None:
         """Queue a ticket. It fails, definitely not done, when it is too large or too much is waiting already."""
@@ -140,11 +141,17 @@ class Proposer:
         self._waiting_commands -= commands
         return taken
 
+    def header(self, version: int) -> bytes:
+        """Of an entry that is made now. While a disk is full, only version 3 puts back what a waiting client has not got."""
+        if version == GROUP_VERSIONS[WAITING] and self._machine.refusal is not None and self.all_read_version_3():
+            version = 3
+        return header(self._clock.wall_ms(), version)
+
     def _propose(self, tickets: list[Ticket], preface: Preface | None) -> None:
         if preface is not None:
             (first, *others), done = preface
             tickets = [_Own(first, done), *map(_Own, others), *tickets]
-        parts = [header(self._clock.wall_ms(), version_of(tickets))]
+        parts = [self.header(version_of(tickets))]
         owners: list[list[Ticket]] = []
         run: list[Ticket] = []
         for ticket in tickets:
