@@ -110,6 +110,11 @@ class Nurseries:
                 process.kill()
             return subprocess.CompletedProcess(words, code, out.read_text(), err.read_text())
 
+    def start(self, *words, output):
+        """The same as a process that runs on, and writes to the file ``output``."""
+        output.touch()
+        return self._fork(0, words, output, output)
+
     def _fork(self, number, words, out, err, env=None):
         if not self._nurseries:
             self._nurseries = [Nursery() for _ in range(NURSERIES)]

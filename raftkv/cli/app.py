@@ -23,6 +23,7 @@ from raftkv.cli.audit import audit
 from raftkv.cli.backup import app as backup_app
 from raftkv.cli.cluster import app as cluster_app
 from raftkv.cli.diff import diff
+from raftkv.cli.export import export
 from raftkv.cli.import_file import import_file
 from raftkv.cli.options import Host, Password, Port, User
 from raftkv.cli.recover import recover
@@ -316,6 +317,7 @@ def _bench(
 
 # ------------------------------------------- what has modules of its own for its options
 app.command("import", rich_help_panel=USE)(import_file)
+app.command("export", rich_help_panel=USE)(export)
 app.command("restore", rich_help_panel=KEEP)(restore)
 app.command("diff", rich_help_panel=KEEP)(diff)
 app.command("recover", rich_help_panel=RESCUE)(recover)

@@ -51,13 +51,17 @@ class Connection:
         """Write bytes that are already RESP or inline commands."""
         self._socket.sendall(data)
 
+    def receive(self) -> bytes:
+        """The next bytes, unparsed."""
+        data = self._socket.recv(RECEIVE_SIZE)
+        if not data:
+            raise ConnectionResetError("the server closed the connection")
+        return data
+
     def read(self) -> Value:
         """The next reply or push message; an error reply is a value here."""
         while (found := self._parser.next_reply()) is None:
-            data = self._socket.recv(RECEIVE_SIZE)
-            if not data:
-                raise ConnectionResetError("the server closed the connection")
-            self._parser.feed(data)
+            self._parser.feed(self.receive())
         return found[0]
 
     def call(self, *argv: bytes | str | int) -> Value:

@@ -1,9 +1,10 @@
-"""``raftkv import``: its options; the work is done in :mod:`raftkv.cli.importer`."""
+"""``raftkv import``: its options; the work is done in :mod:`raftkv.cli.importer` and :mod:`raftkv.cli.moving`."""
 
 from __future__ import annotations
 
 import json
 import sys
+from contextlib import nullcontext
 from typing import Annotated, Final
 
 import typer
@@ -14,13 +15,27 @@ from raftkv.errors import RaftKVError
 
 EXIT_FAILED: Final = 1
 
+RedisPassword = Annotated[
+    str,
+    typer.Option(
+        "--redis-pass",
+        envvar="REDIS_URL_PASSWORD",
+        help="Password of the Redis, if its URL has none.",
+        show_default=False,
+    ),
+]
+Follow = Annotated[
+    bool, typer.Option("--follow", help="After the copy of a running Redis, import every change, until Ctrl-C.")
+]
+
 
 def import_file(
     file: Annotated[
         str,
         typer.Argument(
-            metavar="FILE",
-            help="An RDB file; an append-only file; Redis 7's directory of append-only files, or the manifest in it; - for standard input.",
+            metavar="FILE|URL",
+            help="An RDB file; an append-only file; Redis 7's directory of append-only files, or the manifest in it; - for standard input; "
+            "a running Redis: redis://USER:PASSWORD@HOST:PORT, or rediss:// for TLS.",
         ),
     ],
     to: Annotated[str, typer.Option("--to", metavar="HOST:PORT", help="Any node of the cluster.")] = "127.0.0.1:7379",
@@ -40,21 +55,36 @@ def import_file(
             help="Only this database of the file, into database M; may be given several times.",
         ),
     ] = None,
+    follow: Follow = False,
+    redis_password: RedisPassword = "",
     as_json: Annotated[bool, typer.Option("--json", help="Answer with JSON.")] = False,
 ) -> None:
-    """Import what Redis saved: RDB files up to Redis 7.2, append-only files. Keys of the same name are replaced.
+    """Import from Redis up to 7.2: a running one, RDB files, append-only files. Keys of the same name are replaced.
 
     The file is checked to its end before anything is sent. Exit code 1 when something could not be imported.
     """
     from raftkv.cli import importer
+    from raftkv.cli.moving.follow import Follower
+    from raftkv.cli.moving.link import copy_of
+    from raftkv.cli.moving.remote import Remote
     from raftkv.offline.importing import parse_databases
 
+    if follow and "://" not in file:
+        raise typer.BadParameter("--follow takes a running Redis: redis://HOST:PORT")
     try:
         split_address(to)
         chosen = parse_databases(database or ())
-        report = importer.run(
-            file, to, user=user, password=password, skip_unsupported=skip_unsupported, databases=chosen
-        )
+        remote = Remote(file, redis_password) if "://" in file else None
+        if remote is not None:
+            chosen = remote.databases(chosen)
+            with importer.Sender(to, user, password) as sender:
+                sender.reach()  # before Redis is put to the trouble of a copy
+                if follow:
+                    sys.exit(Follower(remote, sender, chosen, skip_unsupported=skip_unsupported, as_json=as_json).run())
+        with nullcontext(file) if remote is None else copy_of(remote) as path:
+            report = importer.run(
+                path, to, user=user, password=password, skip_unsupported=skip_unsupported, databases=chosen
+            )
     except (RaftKVError, OSError, ValueError) as error:
         print(f"raftkv import: {error.message if isinstance(error, RaftKVError) else error}", file=sys.stderr)
         raise typer.Exit(EXIT_FAILED) from None

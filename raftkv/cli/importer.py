@@ -82,6 +82,10 @@ class Counts:
             )
         return False
 
+    def left_out(self) -> dict[str, Any]:
+        """What was skipped, for a report."""
+        return {kind: {"count": count, "names": self.names[kind]} for kind, count in self.skipped.items()}
+
 
 class Sender:
     """Sends batches, one on its way while the next is read."""
@@ -129,7 +133,7 @@ class Sender:
 
     def _submit(self, batch: list[list[bytes]]) -> None:
         self.wait()
-        self._sending = self._thread.submit(self._send, self._client(self._database), batch)
+        self._sending = self._thread.submit(self._send, self.client(self._database), batch)
 
     def _send(self, client: RaftKV[bytes], batch: list[list[bytes]]) -> None:
         pipeline = client.pipeline(transaction=False)
@@ -145,7 +149,8 @@ class Sender:
         if failed is not None:
             raise failed
 
-    def _client(self, database: int) -> RaftKV[bytes]:
+    def client(self, database: int) -> RaftKV[bytes]:
+        """Open until the sender is closed."""
         if database not in self._clients:
             self._clients[database] = RaftKV(
                 [self._address], db=database, deadline_s=DEADLINE_S, attempt_timeout_s=ATTEMPT_S, **self._access
@@ -250,12 +255,19 @@ def _report(source: Import, counts: Counts, sent: int, seconds: float) -> dict[s
         "failed": counts.failed,
         "acknowledged": sent,
         "expired": counts.expired,
-        "skipped": {kind: {"count": count, "names": counts.names[kind]} for kind, count in counts.skipped.items()},
+        "skipped": counts.left_out(),
         "truncated": counts.truncated,
         "redis_version": source.facts.get("redis-ver"),
         "bytes": source.read_bytes,
         "seconds": round(seconds, 3),
     }
+
+
+def left_out(skipped: dict[str, Any]) -> Iterator[str]:
+    """:meth:`Counts.left_out` for people."""
+    for kind, one in skipped.items():
+        more = ", ..." if one["count"] > len(one["names"]) else ""
+        yield f"LEFT OUT {one['count']:,} x {kind}: {', '.join(one['names'])}{more}"
 
 
 def lines(report: dict[str, Any]) -> list[str]:
@@ -270,9 +282,7 @@ def lines(report: dict[str, Any]) -> list[str]:
         lines.append(f"{report['failed']:,} of them answered an error, which Redis passes over, too")
     if report["expired"]:
         lines.append(f"{report['expired']:,} keys had expired")
-    for kind, one in report["skipped"].items():
-        more = ", ..." if one["count"] > len(one["names"]) else ""
-        lines.append(f"LEFT OUT {one['count']:,} x {kind}: {', '.join(one['names'])}{more}")
+    lines += left_out(report["skipped"])
     lines += report["truncated"]
     seconds = max(report["seconds"], 1e-3)
     lines.append(

@@ -100,7 +100,7 @@ def restore(ctx: Context, argv: Argv) -> Reply:
         at_ms += ctx.now_ms
     if at_ms > INT64_MAX:
         raise invalid_expire("restore")
-    if 0 < at_ms <= ctx.now_ms:  # its time was over before it came
+    if 0 < at_ms <= ctx.keyspace.now_ms:  # its time was over before it came
         ctx.db.delete(key)
         return "OK"
     ctx.keyspace.has_streams |= isinstance(value, Stream)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftkv.commands.args import INT64_MIN
-from raftkv.commands.registry import Context
+from raftkv.commands.registry import Argv, Context
 from raftkv.errors import RaftKVError
 from raftkv.machine.runner import Runner
 from raftkv.offline.aof import Replay
@@ -25,24 +25,24 @@ _BEFORE_ALL_DEADLINES: Final = INT64_MIN
 class _AtStart(Context):
     """Lives that are given in seconds begin now, though no deadline has passed yet."""
 
-    __slots__ = ("_now_ms",)
+    __slots__ = ("wall_ms",)
 
     def __init__(self, keyspace: Keyspace, now_ms: int) -> None:
         super().__init__(keyspace)
-        self._now_ms = now_ms
+        self.wall_ms = now_ms
 
     @property
     def now_ms(self) -> int:
-        return self._now_ms
+        return self.wall_ms
 
 
 class Loaded:
     """What is there after all that was taken."""
 
     def __init__(self, now_ms: int) -> None:
-        self._keyspace = Keyspace()
-        self._keyspace.now_ms = _BEFORE_ALL_DEADLINES
-        self._context = _AtStart(self._keyspace, now_ms)
+        self.keyspace = Keyspace()
+        self.keyspace.now_ms = _BEFORE_ALL_DEADLINES
+        self._context = _AtStart(self.keyspace, now_ms)
         self._runner = Runner()
         self.failed = 0
         """Commands that were refused. They were when they were written, or they would not be in the file so."""
@@ -60,11 +60,18 @@ class Loaded:
         self._context.db_index = event.database
         self.failed += sum(isinstance(reply, RaftKVError) for reply in self._runner.run(self._context, todo))
 
+    def run(self, database: int, argv: Argv, now_ms: int) -> None:
+        """One more command, at a later time. Raises CommandError."""
+        self._context.db_index, self._context.wall_ms = database, now_ms
+        (reply,) = self._runner.run(self._context, (argv,))
+        if isinstance(reply, RaftKVError):
+            raise reply
+
     def functions(self) -> list[Library]:
         """The libraries that were loaded."""
-        return [Library(text) for text in self._keyspace.library.functions.values()]
+        return [Library(text) for text in self.keyspace.library.functions.values()]
 
     def content(self) -> Iterator[Piece]:
         """Every key, also of those whose time has passed."""
-        for number, database in enumerate(self._keyspace.databases):
+        for number, database in enumerate(self.keyspace.databases):
             yield from pieces(number, database)

@@ -146,6 +146,15 @@ def value_in_redis(client: redis.Redis, key: bytes, kind: str) -> Any:
             return client.hgetall(key)
         case "zset":
             return dict(client.zrange(key, 0, -1, withscores=True))
+        case "stream":
+            groups = {
+                (group["name"], group["last-delivered-id"]): [
+                    (one["message_id"], one["consumer"], one["times_delivered"])
+                    for one in client.xpending_range(key, group["name"], "-", "+", 1 << 30)
+                ]
+                for group in client.xinfo_groups(key)
+            }
+            return client.xrange(key), client.xinfo_stream(key)["last-generated-id"], groups
     raise AssertionError(kind)
 
 

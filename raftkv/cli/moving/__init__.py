@@ -1,0 +1,1 @@
+"""Moving between a running Redis and a cluster: ``raftkv import redis://...`` and ``raftkv export``."""

@@ -1,0 +1,98 @@
+"""A cluster's data as of one moment, to an RDB file or a running Redis. A node writes it as it does for a replica."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import IO, Any
+
+from raftkv.cli.connection import Connection
+from raftkv.cli.importer import BATCH_BYTES, BATCH_COMMANDS, Counts
+from raftkv.cli.moving.inflow import Inflow
+from raftkv.cli.moving.remote import Remote, ask
+from raftkv.clock import SystemClock
+from raftkv.commands.registry import Argv
+from raftkv.errors import RaftKVError
+from raftkv.offline.importing import Import
+from raftkv.protocol.encoder import encode_command
+from raftkv.store.rdb_reader import Library
+from raftkv.store.rebuild import Piece, commands
+
+
+def _fetch(node: Connection, file: IO[bytes]) -> int:
+    """How many bytes. The node sends the mark at their end only if all went well."""
+    node.ask("REPLCONF", "capa", "eof", "rdb-only", 1)
+    node.send(encode_command([b"SYNC"]))
+    size = sum(map(file.write, Inflow(node.receive).file()))
+    file.flush()
+    return size
+
+
+def to_file(node: Connection, path: Path) -> dict[str, Any]:
+    """``path`` is replaced only by a whole file, which its owner alone may read. Raises RaftKVError, OSError."""
+    path = path.resolve()
+    if not path.parent.is_dir() or (path.exists() and not path.is_file()):
+        raise RaftKVError(f"cannot write {path}: name a plain file in a directory that exists")
+    with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", delete=False) as file:
+        try:
+            size = _fetch(node, file)
+            os.fsync(file.fileno())
+            Path(file.name).replace(path)
+        finally:
+            Path(file.name).unlink(missing_ok=True)
+    directory = os.open(path.parent, os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+    return {"to": str(path), "bytes": size}
+
+
+def to_redis(node: Connection, remote: Remote, databases: Mapping[int, int] | None) -> dict[str, Any]:
+    """Keys of the same name are replaced. Raises RaftKVError, OSError."""
+    with remote.connection() as connection:
+        ask(connection, "PING")
+    counts = Counts()
+    with tempfile.TemporaryFile() as file:
+        size = _fetch(node, file)
+        file.seek(0)
+        try:
+            with remote.connection() as connection:
+                _send(connection, _commands(Import(stream=file, databases=databases), counts))
+        except RaftKVError as error:
+            raise RaftKVError(
+                f"{error.message}\nRedis may have a part of the keys. Mend the cause and run the same command again: keys "
+                "are replaced, not doubled."
+            ) from error
+    return {"to": remote.name, "bytes": size, "keys": counts.keys.total(), "libraries": counts.libraries}
+
+
+def _commands(source: Import, counts: Counts) -> Iterator[Argv]:
+    clock, selected = SystemClock(), 0
+    for event in source:
+        if not (isinstance(event, Piece | Library) and counts.take(event, clock.wall_ms())):
+            continue
+        if isinstance(event, Library):
+            yield [b"FUNCTION", b"LOAD", b"REPLACE", event.text]
+            continue
+        if event.database != selected:
+            selected = event.database
+            yield [b"SELECT", b"%d" % selected]
+        yield from commands(event)
+
+
+def _send(connection: Any, todo: Iterator[Argv]) -> None:
+    while True:
+        batch, count = bytearray(), 0
+        for count, words in enumerate(todo, 1):
+            batch += encode_command(words)
+            # Were SELECT refused in the middle of a batch, the rest would replace the keys of another database.
+            if words[0] == b"SELECT" or count >= BATCH_COMMANDS or len(batch) >= BATCH_BYTES:
+                break
+        if not count:
+            return
+        connection.send_packed_command([batch])
+        for _ in range(count):
+            connection.read_response()

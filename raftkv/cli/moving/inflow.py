@@ -1,0 +1,50 @@
+"""What a master sends after PSYNC, be it Redis or a node: lines, and an RDB file in one of two frames."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from raftkv.errors import ProtocolError
+
+LINE_BYTES_MAX: Final = 4096
+_MARKED: Final = b"$EOF:"
+
+
+class Inflow:
+    """``receive`` gives the next bytes, at least one, or raises."""
+
+    def __init__(self, receive: Callable[[], bytes]) -> None:
+        self._receive = receive
+        self.rest = b""
+        """Received, and not taken yet."""
+
+    def line(self) -> bytes:
+        """The next one that is not empty: a master that prepares a copy sends empty ones to show that it lives."""
+        while True:
+            line, end, rest = self.rest.lstrip(b"\n").partition(b"\r\n")
+            if end:
+                self.rest = rest
+                return line
+            if len(line) > LINE_BYTES_MAX:
+                raise ProtocolError(f"{line[:40]!r} is not how Redis answers")
+            self.rest = line + self._receive()
+
+    def file(self) -> Iterator[bytes]:
+        """The copy: its size comes first, or a mark that ends it."""
+        head = self.line()
+        if head.startswith(_MARKED) and head != _MARKED:
+            mark = head.removeprefix(_MARKED)
+            while mark not in self.rest:
+                yield self.rest[: -len(mark)]
+                self.rest = self.rest[-len(mark) :] + self._receive()
+            last, _, self.rest = self.rest.partition(mark)
+        elif head[:1] == b"$" and head[1:].isdigit():
+            left = int(head[1:])
+            while len(self.rest) < left:
+                yield self.rest
+                left, self.rest = left - len(self.rest), self._receive()
+            last, self.rest = self.rest[:left], self.rest[left:]
+        else:
+            raise ProtocolError(f"no copy comes, but: {head.decode(errors='replace').removeprefix('-')}")
+        yield last

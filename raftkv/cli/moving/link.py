@@ -1,0 +1,212 @@
+"""The link of a replica to a Redis: PSYNC, the copy, then the stream of commands.
+
+Redis drops a replica that is silent, or for which too much piles up. So after the copy a thread takes what comes and
+acknowledges, however long the cluster keeps the rest of the program. It acknowledges what the cluster has committed, not
+what has arrived: the offset that Redis shows for this replica can be relied on.
+"""
+
+from __future__ import annotations
+
+import queue
+import socket
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from typing import IO, Final
+
+import redis
+
+from raftkv.cli.moving.inflow import Inflow
+from raftkv.cli.moving.remote import SILENCE_S, LinkError, Remote, ask, may_pass
+from raftkv.errors import ProtocolError, RaftKVError
+from raftkv.offline.mirror import Step
+from raftkv.protocol.encoder import encode_command
+from raftkv.protocol.parser import RequestParser
+
+RECEIVE_BYTES: Final = 64 * 1024
+WAITING_BYTES_MAX: Final = 1 << 30
+"""Of the stream, in memory; then it piles up in Redis, until that ends the link."""
+BATCH_BYTES: Final = 128 * 1024
+POLL_S: Final = 0.05
+ACKNOWLEDGE_S: Final = 0.5
+_NO_DATA: Final = frozenset({b"PING", b"REPLCONF", b"PUBLISH", b"SPUBLISH"})
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """A point of the stream, never inside a transaction. The default asks for a copy."""
+
+    history: str = "?"
+    """Redis' replication id."""
+    offset: int = -2
+    database: int = 0
+    """Selected there; a stream that is continued does not say it again."""
+
+
+class Stream:
+    """Bytes to commands. Those of a transaction come together, when its end is there."""
+
+    def __init__(self, position: Position) -> None:
+        self.position = position
+        """After all that was given out."""
+        self._offset, self._database = position.offset, position.database
+        self._parser = RequestParser()
+        self._queued: list[Step] = []
+        self._in_transaction = False
+
+    def feed(self, data: bytes) -> list[Step]:
+        """Raises ProtocolError."""
+        steps: list[Step] = []
+        reached = self.position.offset, self.position.database
+        for argv in self._parser.feed(data):
+            self._offset += len(encode_command(argv))
+            name = argv[0].upper()
+            if name in {b"MULTI", b"EXEC"}:
+                self._in_transaction = name == b"MULTI"
+            elif name == b"SELECT":
+                self._database = int(argv[1])
+            elif name not in _NO_DATA:
+                self._queued.append((self._database, argv))
+            if not self._in_transaction:
+                steps += self._queued
+                self._queued, reached = [], (self._offset, self._database)
+        if self._parser.error is not None:
+            raise self._parser.error
+        self.position = Position(self.position.history, *reached)
+        return steps
+
+
+class Link:
+    """Made by :func:`linked`. Its methods raise LinkError when it has broken."""
+
+    def __init__(self, name: str, connected: socket.socket, position: Position) -> None:
+        self._name, self._socket = name, connected
+        self._inflow = Inflow(self._receive)
+        self._arrived: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+        self._arrived_bytes = self._taken_bytes = 0
+        self._error: LinkError | None = None
+        self._ending = threading.Event()
+        self._thread = threading.Thread(target=self._pump, daemon=True)
+        self.committed = 0
+        """The offset that Redis is told."""
+        self._send(b"PSYNC", position.history.encode(), b"%d" % (position.offset + 1))
+        answer = self._inflow.line().decode(errors="replace")
+        self.continues = answer.startswith("+CONTINUE")
+        """From the position that was asked for; else a copy comes first."""
+        match answer.split():
+            case ["+CONTINUE", *renamed]:
+                position = Position(renamed[0] if renamed else position.history, position.offset, position.database)
+            case ["+FULLRESYNC", history, offset] if offset.isdecimal():
+                position = Position(history, int(offset))
+            case _:
+                raise _refused(name, answer.removeprefix("-"))
+        self.position = position
+        """Where the stream begins."""
+
+    def _send(self, *words: bytes) -> None:
+        try:
+            self._socket.sendall(encode_command(words))
+        except OSError as error:
+            raise LinkError(f"Redis at {self._name}: {error}") from error
+
+    def _receive(self) -> bytes:
+        try:
+            data = self._socket.recv(RECEIVE_BYTES)
+        except OSError as error:
+            raise LinkError(f"Redis at {self._name}: {error}") from error
+        if not data:
+            raise LinkError(f"Redis at {self._name} closed the connection")
+        return data
+
+    @contextmanager
+    def copy(self) -> Iterator[IO[bytes]]:
+        """The RDB, in a temporary file: Redis is rid of it as soon as the network allows."""
+        with tempfile.NamedTemporaryFile(prefix="raftkv-import-", suffix=".rdb") as file:
+            file.writelines(self._inflow.file())
+            file.seek(0)
+            yield file
+
+    def listen(self) -> None:
+        """From now on the stream comes."""
+        self._socket.settimeout(POLL_S)
+        self._put(self._inflow.rest)
+        self._thread.start()
+
+    def _put(self, data: bytes) -> None:
+        self._arrived_bytes += len(data)
+        self._arrived.put(data)
+
+    def _pump(self) -> None:
+        heard, told, told_at = time.monotonic(), -1, 0.0
+        while not self._ending.is_set():
+            now = time.monotonic()
+            try:
+                if told != self.committed or now - told_at >= ACKNOWLEDGE_S:
+                    told, told_at = self.committed, now
+                    self._send(b"REPLCONF", b"ACK", b"%d" % told)
+                if self._arrived_bytes - self._taken_bytes < WAITING_BYTES_MAX:
+                    self._put(self._receive())
+                else:
+                    self._ending.wait(POLL_S)
+                heard = now
+            except LinkError as error:
+                if not isinstance(error.__cause__, TimeoutError) or now - heard > SILENCE_S:
+                    self._error = error
+                    return
+
+    def take(self) -> bytes:
+        """About a batch of the stream; nothing if nothing comes for a moment. What came before a break is not lost."""
+        error, data = self._error, bytearray()
+        with suppress(queue.Empty):
+            while len(data) < BATCH_BYTES:
+                data += self._arrived.get(block=not data, timeout=POLL_S)
+        if error is not None and not data:
+            raise error
+        self._taken_bytes += len(data)
+        return bytes(data)
+
+    def close(self) -> None:
+        """End the thread."""
+        self._ending.set()
+        if self._thread.is_alive():
+            self._thread.join()
+
+
+def _refused(name: str, answer: str) -> RaftKVError:
+    if may_pass(answer):
+        return LinkError(f"Redis at {name} answers: {answer}")
+    return ProtocolError(
+        f"Redis at {name} does not let a replica copy it: {answer.strip()}\n"
+        "Its user needs +psync +replconf +info. Hosted services often switch PSYNC off: ask for it, or import one of their "
+        "backups (raftkv import FILE)."
+    )
+
+
+@contextmanager
+def linked(remote: Remote, position: Position, *, copy_only: bool = False) -> Iterator[Link]:
+    """Ask for what follows ``position``. Raises RaftKVError."""
+    with remote.connection() as connection:
+        try:
+            ask(connection, "REPLCONF", "capa", "eof", "capa", "psync2")
+        except redis.ResponseError as error:
+            raise _refused(remote.name, str(error)) from None
+        if copy_only:
+            with suppress(redis.ResponseError):  # before Redis 6.2
+                ask(connection, "REPLCONF", "rdb-only", "1")
+        link = Link(remote.name, connection._sock, position)  # what follows is no RESP, and redis-py has no other way
+        try:
+            yield link
+        finally:
+            link.close()
+
+
+@contextmanager
+def copy_of(remote: Remote) -> Iterator[str]:
+    """The name of a temporary RDB file with what Redis holds now. Raises RaftKVError."""
+    with ExitStack() as files:
+        with linked(remote, Position(), copy_only=True) as link:
+            file = files.enter_context(link.copy())
+        yield file.name

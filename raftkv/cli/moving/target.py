@@ -1,0 +1,174 @@
+"""Writes what a mirror has into the cluster, so that every change takes effect once.
+
+Each batch is a transaction that watches and writes the *owner* key. So one whose outcome is unknown cannot take effect
+after a later one, and of two imports of the same Redis only the newer can write. Where the outcome of a batch is unknown, or
+it ran after one of its keys had expired, it is not repeated: its keys are written whole.
+
+The *ledger* is a set that names every key that the import has brought, and changes in the same transactions. A new copy,
+also that of a later run, removes what the ledger names and Redis has no more, and nothing else.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+from itertools import chain
+from typing import Any, Final
+
+from raftkv.client import RaftKV
+from raftkv.client.errors import ConnectionLostError, WatchError
+from raftkv.client.policy import Kind, Request
+from raftkv.commands.args import shown
+from raftkv.commands.registry import Argv
+from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.offline.mirror import LIBRARIES, Batch, Mirror, Place, Step
+from raftkv.protocol.decoder import ResponseError
+from raftkv.store.keyspace import DATABASES
+
+TRANSACTION_BYTES_MAX: Final = 32 << 20
+"""A batch that comes to more goes in several transactions."""
+WORD_BYTES: Final = 16
+"""What a word takes beside its own bytes."""
+LEDGER_DAYS: Final = 7
+"""How long the ledger outlives the import."""
+AGAIN_S: Final = 0.1
+SLOW_S: Final = 2.0
+"""The client goes on trying for minutes; after so long the user is told."""
+_PASSING: Final = (ConnectionLostError, NoLeaderError, BusyError, WatchError)
+_PROBE_MS: Final = 1000
+
+
+class _RefusedError(RaftKVError):
+    """A command of a transaction was answered with an error."""
+
+
+class Target:
+    """``waiting`` hears why the cluster keeps the import waiting, on any thread. Methods raise RaftKVError."""
+
+    def __init__(self, client_of: Callable[[int], RaftKV[bytes]], name: str, waiting: Callable[[str], None]) -> None:
+        self._eventual = {number for number in range(DATABASES) if _is_eventual(client_of(number))}
+        self.home = max(set(range(DATABASES)) - self._eventual, default=0)
+        """The database of owner and ledger: the one that is least likely to be in use."""
+        self._client = client_of(self.home)
+        self._waiting = waiting
+        self.ledger = f"raftkv:import:{name}".encode()
+        self._owner, self._token = self.ledger + b":owner", secrets.token_hex(16).encode()
+        self._stamp_ms = 0
+        self.answered_at = 0.0
+        """When the last transaction was committed."""
+
+    @property
+    def now_ms(self) -> int:
+        """About the time of the cluster's log."""
+        return self._stamp_ms + int(1000 * (time.monotonic() - self.answered_at))
+
+    def claim(self) -> None:
+        """From now on no earlier import of this Redis can write."""
+        self._client.pipeline(transaction=True).set(self._owner, self._token).persist(self.ledger).execute()
+
+    def release(self) -> None:
+        """The import ends. If the cluster does not hear of it, two keys stay until the next one."""
+        with suppress(RaftKVError):
+            self._attempt([[b"DEL", self._owner], [b"EXPIRE", self.ledger, b"%d" % (LEDGER_DAYS * 86_400)]])
+
+    def brought(self) -> Iterator[Place]:
+        """What the ledger names."""
+        cursor = b"0"
+        while True:
+            try:
+                cursor, members = self._client.execute("SSCAN", self.ledger, cursor, "COUNT", 1000)
+            except _PASSING as error:
+                self._waiting(error.message)
+                continue
+            yield from ((int(number), key) for number, _, key in (one.partition(b":") for one in members))
+            if cursor == b"0":
+                return
+
+    def deliver(self, mirror: Mirror, batch: Batch) -> None:
+        """Afterwards the cluster has what the mirror has."""
+        with suppress(UnknownOutcomeError, _RefusedError):
+            self._write(mirror, batch.changed, chain(batch.steps, mirror.whole(batch.whole)), TRANSACTION_BYTES_MAX)
+            if self._stamp_ms < batch.valid_until_ms:
+                return
+        self.replace(mirror, batch.changed, TRANSACTION_BYTES_MAX)
+
+    def replace(self, mirror: Mirror, places: Collection[Place], bytes_max: int) -> None:
+        """Make these as the mirror has them, in transactions of about ``bytes_max``."""
+        while True:
+            try:
+                self._write(mirror, places, mirror.whole(places), bytes_max)
+            except UnknownOutcomeError as error:
+                self._waiting(error.message)
+            else:
+                return
+
+    def _write(self, mirror: Mirror, places: Collection[Place], steps: Iterable[Step], bytes_max: int) -> None:
+        """The ledger names a key before it is written and until it is removed, should that take several transactions."""
+        if eventual := self._eventual.intersection(number for number, _ in places):
+            raise RaftKVError(
+                f"database {min(eventual)} is eventual, and only a linearizable one can follow a Redis: put the keys "
+                "elsewhere (--database N:M), or copy them once, without --follow"
+            )
+        names: dict[bool, list[bytes]] = {True: [], False: []}
+        for place in places:
+            names[place in mirror].append(b"%d:%b" % place)
+        first = [(self.home, [b"SADD", self.ledger, *names[True]])] if names[True] else []
+        last = [(self.home, [b"SREM", self.ledger, *names[False]])] if names[False] else []
+        commands: list[Argv] = []
+        size, selected = 0, self.home
+        for database, words in chain(first, steps, last):
+            if size >= bytes_max:
+                self._commit(commands)
+                commands, size, selected = [], 0, self.home
+            if database not in (selected, LIBRARIES):
+                selected = database
+                commands.append([b"SELECT", b"%d" % database])
+            commands.append(words)
+            size += sum(map(len, words)) + WORD_BYTES * len(words)
+        self._commit(commands)
+
+    def _commit(self, commands: list[Argv]) -> None:
+        # A deadline that is set, read and taken away tells the time of the entry, and breaks the watches on the owner.
+        commands = [
+            *commands, [b"SELECT", b"%d" % self.home], [b"PEXPIRE", self._owner, b"%d" % _PROBE_MS],
+            [b"PEXPIRETIME", self._owner], [b"PERSIST", self._owner],
+        ]  # fmt: skip
+        while True:
+            slow = threading.Timer(SLOW_S, self._waiting, [f"no answer for {SLOW_S:g} s"])
+            slow.start()
+            try:
+                replies = self._attempt(commands)
+                break
+            except _PASSING as error:
+                self._waiting(error.message)
+                time.sleep(AGAIN_S)
+            finally:
+                slow.cancel()
+        for words, reply in zip(commands, replies, strict=True):
+            if isinstance(reply, RaftKVError) and words[:2] != [b"FUNCTION", b"DELETE"]:
+                raise _RefusedError(f"the cluster refuses '{shown(b' '.join(words[:2]))}': {reply}")
+        self._stamp_ms, self.answered_at = replies[-2] - _PROBE_MS, time.monotonic()
+
+    def _attempt(self, commands: list[Argv]) -> Any:
+        request = Request(commands, Kind.WRITE, atomic=True)
+        with self._client.watch(self._owner) as transaction:
+            if transaction.get(self._owner) != self._token:
+                raise RaftKVError(
+                    f"another import of this Redis has taken over, or {self._owner.decode()} was removed from database "
+                    f"{self.home}"
+                )
+            transaction._commit([request])  # multi() allows no SELECT; these end in the client's own database
+        if isinstance(request.reply, RaftKVError):
+            raise request.reply
+        return request.reply
+
+
+def _is_eventual(client: RaftKV[bytes]) -> bool:
+    try:
+        client.execute("CRDT.TOKEN")
+    except ResponseError:
+        return False
+    return True

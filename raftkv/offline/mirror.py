@@ -1,0 +1,170 @@
+"""What a Redis holds, kept up to date from its replication stream; and the commands that make a cluster hold the same.
+
+The stream cannot just be passed on. It is written for a replica that holds nothing else and lets nothing expire by itself,
+and a cluster is neither: FLUSHDB would take keys that never came from Redis, and a PERSIST that arrives a moment late would
+find its key gone. So every command runs here first, where nothing expires, and its effect goes on in one of two forms:
+
+* the command itself, if it works on the keys that it names alone, and none of them is about to expire;
+* else the keys that it changed, whole, as they are at the end of the batch.
+
+The second form may be repeated, and does not depend on what the cluster holds: it also settles every doubt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, TypeAlias
+
+from raftkv.commands.args import INT64_MAX, shown
+from raftkv.commands.registry import Argv, lookup
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.offline.loading import Loaded
+from raftkv.store.keyspace import DATABASES, Database, type_name
+from raftkv.store.rdb_reader import Library, UnsupportedError
+from raftkv.store.rebuild import Piece, commands, cut, elements_of
+
+Place: TypeAlias = tuple[int, bytes]
+"""A database of the cluster and a key; or LIBRARIES and the name of a library of functions."""
+Step: TypeAlias = tuple[int, Argv]
+"""A command, and its database."""
+
+LIBRARIES: Final = -1
+_NOT_PASSED_ON: Final = frozenset({"COPY", "EVAL", "EVALSHA", "FCALL", "MOVE", "SORT"})
+"""They may use keys that they do not name, or those of another database."""
+
+
+@dataclass(slots=True)
+class Batch:
+    """What some commands of the stream have come to."""
+
+    soon_ms: int
+    """A key that expires before this may be gone in the cluster when the batch gets there."""
+    steps: list[Step] = field(default_factory=list)
+    valid_until_ms: int = INT64_MAX
+    """The steps have their effect only if they run before this: the first deadline of their keys."""
+    whole: set[Place] = field(default_factory=set)
+    """To be written whole after the steps."""
+    changed: set[Place] = field(default_factory=set)
+    writes: int = 0
+    """Commands that changed something, but for those by which Redis removes what has expired."""
+
+
+class Mirror:
+    """``databases``: which ones of Redis are wanted, and where they go, no two to the same; None: all."""
+
+    def __init__(self, databases: Mapping[int, int] | None, now_ms: int) -> None:
+        self._loaded = Loaded(now_ms)
+        self._keyspace = self._loaded.keyspace
+        self._wants_all = databases is None
+        self._targets = databases or {number: number for number in range(DATABASES)}
+        self._sources = {target: source for source, target in self._targets.items()}
+        self._changed: set[Place] = set()
+        for source, target in self._targets.items():
+            self._database(source).watched = partial(self._note, target)
+
+    def _note(self, target: int, key: bytes) -> None:
+        self._changed.add((target, key))
+
+    def _database(self, source: int) -> Database:
+        databases = self._keyspace.databases
+        if source >= len(databases):
+            if self._wants_all:
+                raise RaftKVError(
+                    f"Redis uses database {source}, raftkv has databases 0 to {DATABASES - 1}: say which you want, and "
+                    f"where they go: --database {source}:0"
+                )
+            databases += [Database(self._keyspace) for _ in range(source + 1 - len(databases))]
+        return databases[source]
+
+    # ------------------------------------------------------------ from Redis
+    def load(self, event: Piece | Library) -> None:
+        """A part of the first copy. Raises RaftKVError."""
+        if isinstance(event, Piece):
+            self._database(event.database)
+        self._loaded.take(event)
+        self._changed.clear()
+        if self._loaded.failed:
+            name = event.key if isinstance(event, Piece) else event.text.partition(b"\n")[0]
+            raise RaftKVError(f"raftkv cannot load '{shown(name)}' as Redis has it: remove it there, and try again")
+
+    def run(self, source: int, argv: Argv, now_ms: int, batch: Batch) -> None:
+        """Add the effect of a command to ``batch``; ``now_ms`` is Redis' time. Raises UnsupportedError."""
+        database, libraries = self._database(source), self._keyspace.library.functions
+        changed = self._changed
+        changed.clear()
+        try:
+            command = lookup(argv)
+            keys = command.keys_of(argv)
+            absent = [key for key in keys if key not in database]
+            deadlines = [database.expiries.get(key, INT64_MAX) for key in keys]
+            self._loaded.run(source, argv, now_ms)
+        except CommandError as error:
+            raise UnsupportedError(
+                f"Redis did '{shown(b' '.join(argv[:2]))}', and raftkv answers: {error}; --skip-unsupported leaves such "
+                "commands out, and names them"
+            ) from None
+        if self._keyspace.library.functions is not libraries:
+            changed.update(
+                (LIBRARIES, name) for name, _ in libraries.items() ^ self._keyspace.library.functions.items()
+            )
+        if not changed:
+            return
+        batch.changed |= changed
+        batch.writes += not (command.name in {"DEL", "UNLINK"} and max(deadlines) <= now_ms)
+        named = {(self._targets.get(source), key) for key in keys}
+        after = [database.expiries.get(key, INT64_MAX) for key in keys]
+        until_ms = min(deadlines + after, default=0)
+        if command.name in _NOT_PASSED_ON or until_ms <= batch.soon_ms or not self._is_plain(named, absent, batch):
+            batch.whole |= changed
+            return
+        # The cluster may have a key of its own by a name that is new to Redis; and Redis before 7 sends relative times.
+        steps = [[b"DEL", *absent], argv] if absent else [argv]
+        for key, old, new in zip(keys, deadlines, after, strict=True):
+            if new not in (old, INT64_MAX) and b"%d" % new != argv[-1]:
+                steps.append([b"PEXPIREAT", key, b"%d" % new])
+        batch.steps += [(self._targets[source], words) for words in steps]
+        batch.valid_until_ms = min(batch.valid_until_ms, until_ms)
+
+    def _is_plain(self, named: set[tuple[int | None, bytes]], absent: list[bytes], batch: Batch) -> bool:
+        """Whether the command that has just run will find in the cluster what it found here."""
+        changed = self._changed
+        return changed <= named and batch.whole.isdisjoint(named) and {key for _, key in changed}.issuperset(absent)
+
+    # ------------------------------------------------------------ to the cluster
+    def __contains__(self, place: Place) -> bool:
+        target, key = place
+        if target == LIBRARIES:
+            return key in self._keyspace.library.functions
+        return key in self._database(self._sources[target])
+
+    def __iter__(self) -> Iterator[Place]:
+        yield from ((LIBRARIES, name) for name in self._keyspace.library.functions)
+        for source, target in self._targets.items():
+            yield from ((target, key) for key, _ in self._database(source).items())
+
+    @property
+    def size(self) -> int:
+        """Keys that are wanted."""
+        return sum(self._database(source).size for source in self._targets)
+
+    def whole(self, places: Iterable[Place]) -> Iterator[Step]:
+        """What makes these as they are here, whatever they were."""
+        places = sorted(places)
+        # All libraries go before any comes: a function may have moved from one to another.
+        yield from ((LIBRARIES, [b"FUNCTION", b"DELETE", name]) for target, name in places if target == LIBRARIES)
+        for target, key in places:
+            if target == LIBRARIES:
+                if (text := self._keyspace.library.functions.get(key)) is not None:
+                    yield target, [b"FUNCTION", b"LOAD", text]
+                continue
+            database = self._database(self._sources[target])
+            value = database.get(key)
+            if value is None:
+                yield target, [b"DEL", key]
+                continue
+            at_ms = database.expiries.get(key)
+            at_ms = None if at_ms is None else max(1, at_ms)
+            for piece in cut(Piece(target, key, type_name(value), elements_of(value), at_ms)):
+                yield from ((target, words) for words in commands(piece))
