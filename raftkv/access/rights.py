@@ -23,7 +23,7 @@ FOR_ALL: Final = frozenset(
 """They say where and how other commands are run, and those are judged."""
 FOR_THE_UNLIMITED: Final = frozenset({"RAFT.AS"})
 """Its caller chooses the rights."""
-READ_ANY_KEY: Final = frozenset({"CRDT.CONFLICTS", "JSON.FIND", "JSON.INDEX"})
+READ_ANY_KEY: Final = frozenset({"ANOMALIES", "CRDT.CONFLICTS", "HOTKEYS", "JSON.FIND", "JSON.INDEX"})
 """They tell of keys that they do not name."""
 _CHANNELS: Final = {
     "PUBLISH": slice(1, 2), "SPUBLISH": slice(1, 2),

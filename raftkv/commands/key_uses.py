@@ -24,7 +24,7 @@ _OTHERS: Final = {
     (
         "RW access delete",
     ): "BLMPOP BLPOP BRPOP BZMPOP BZPOPMAX BZPOPMIN GETDEL LMPOP LPOP MIGRATE RPOP SPOP ZMPOP ZPOPMAX ZPOPMIN",
-    ("RM delete",): "DEL MDEL UNLINK",
+    ("RM delete",): "DEL DELETE MDEL UNLINK",
     ("OW update",): "MSET PSETEX RESTORE SETEX",
     ("OW insert",): "MSETNX SETNX",
     ("RO access", "OW update"): "COPY GEORADIUS GEORADIUSBYMEMBER SORT",

@@ -60,6 +60,14 @@ def mdel(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
+    "DELETE", arity=-2, flags="write", keys=(1, -1, 1), group="generic", since="raftkv 0.1.0", syntax="key [key ...]",
+    complexity="O(N)", summary="The same as DEL, by the name that kvlite gives it.",
+)  # fmt: skip
+def delete_(ctx: Context, argv: Argv) -> Reply:
+    return _delete(ctx, argv)
+
+
+@command(
     "EXISTS", arity=-2, flags="readonly fast", keys=(1, -1, 1), group="generic", since="1.0.0", syntax="key [key ...]",
     complexity="O(N)", summary="How many of the keys there are; a key named twice counts twice.",
 )  # fmt: skip
@@ -205,6 +213,14 @@ def flushdb(ctx: Context, argv: Argv) -> Reply:
     _check_flush(argv)
     ctx.db.clear()
     return OK
+
+
+@command(
+    "CLEAR", arity=-1, flags="write dangerous", group="server", since="raftkv 0.1.0", syntax="[ASYNC | SYNC]",
+    complexity="O(N)", summary="The same as FLUSHDB, by the name that kvlite gives it.",
+)  # fmt: skip
+def clear(ctx: Context, argv: Argv) -> Reply:
+    return flushdb(ctx, argv)
 
 
 @command(

@@ -196,7 +196,7 @@ class Command:
 _CATEGORIES: Final[dict[str, tuple[str, ...]]] = {
     **dict.fromkeys(("SORT", "SORT_RO"), ("list", "set", "sortedset")),
     **dict.fromkeys(("ASKING", "COMMAND", "READONLY", "READWRITE"), ("connection",)),
-    **dict.fromkeys(("DBSIZE", "FLUSHALL", "FLUSHDB"), ("keyspace",)),
+    **dict.fromkeys(("DBSIZE", "FLUSHALL", "FLUSHDB", "CLEAR"), ("keyspace",)),
     **dict.fromkeys(("LASTSAVE", "ROLE"), ("admin",)),
     "SWAPDB": ("keyspace", "dangerous"),
     "RAFT.WATCH": ("read",),

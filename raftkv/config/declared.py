@@ -222,6 +222,9 @@ class Declared:
         unit="microseconds", runtime=True,
     )  # fmt: skip
     slowlog_max_len: int = _setting(128, Integer(0, 1_000_000), "Entries that SLOWLOG keeps.", runtime=True)
+    analytics: bool = _setting(
+        True, YesNo(), "Observe which keys clients use, for ANALYZE, HOTKEYS, SUGGEST-TTL and ANOMALIES.", runtime=True
+    )
     request_timeout_ms: int = _setting(
         5_000, Integer(10, 3_600_000),
         "Answer UNKNOWN for a write that was not decided within this time: it may still take effect.",

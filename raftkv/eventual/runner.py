@@ -25,7 +25,7 @@ ABSENT: Final = {
     "json": "JSON documents: nodes that do not hear each other would overwrite each other's changes",
 }
 """The groups of commands that are refused, and why."""
-FLUSHES: Final = frozenset({"FLUSHDB", "FLUSHALL"})
+FLUSHES: Final = frozenset({"CLEAR", "FLUSHDB", "FLUSHALL"})
 _LOOKED_AT: Final = SUMS | FIRST | ELSEWHERE | {"SET", "COPY", "ZADD"} | FLUSHES
 """Those of which it is not enough to know what they have changed."""
 

@@ -26,7 +26,7 @@ _CLASSES: Final = {
     STRING: "APPEND:append GETSET:set INCRBYFLOAT:incrbyfloat SET:set SETNX:set SETRANGE:setrange "
     "INCR:incrby INCRBY:incrby DECR:incrby DECRBY:incrby SETEX:set PSETEX:set SETBIT:setbit BITFIELD:setbit BITOP:set "
     "PFADD:pfadd PFMERGE:pfadd",
-    GENERIC: "DEL:del UNLINK:del GETDEL:del MDEL:del PERSIST:persist COPY:copy_to RESTORE:restore EXPIRE:expire "
+    GENERIC: "DEL:del DELETE:del UNLINK:del GETDEL:del MDEL:del PERSIST:persist COPY:copy_to RESTORE:restore EXPIRE:expire "
     "PEXPIRE:expire EXPIREAT:expire PEXPIREAT:expire GETEX:expire",
     LIST: "LPUSH:lpush LPUSHX:lpush RPUSH:rpush RPUSHX:rpush LINSERT:linsert LSET:lset LREM:lrem LTRIM:ltrim LPOP:lpop "
     "RPOP:rpop BLPOP:lpop BRPOP:rpop SORT:sortstore",
@@ -49,7 +49,7 @@ _USUAL: Final = {
     for name, event in (one.split(":") for one in text.split())
 }
 _SILENT: Final = frozenset(
-    b"EVAL EVALSHA FCALL FLUSHALL FLUSHDB PFDEBUG RAFT.AS SWAPDB XACK XAUTOCLAIM XCLAIM XREADGROUP".split()
+    b"CLEAR EVAL EVALSHA FCALL FLUSHALL FLUSHDB PFDEBUG RAFT.AS SWAPDB XACK XAUTOCLAIM XCLAIM XREADGROUP".split()
 )
 """In scripts, each command tells by itself. Redis tells of consumers that the last three make, and of what XADD trims; that
 does not follow from the command."""

@@ -11,6 +11,7 @@ from raftkv.config import Settings
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Applied, Replicator
 from raftkv.server.access import Guard, Registrar
+from raftkv.server.analytics import Survey
 from raftkv.server.clients import Accounting, Client, ClientRegistry
 from raftkv.server.disk import Archiver, Backups, DiskState, Saves
 from raftkv.server.feed import Feed
@@ -48,6 +49,8 @@ class Node(Protocol):
     slowlog: Slowlog
     account: Accounting
     """What commands cost, and who watches them."""
+    survey: Survey
+    """Which keys the clients of all members use."""
     started: float
     """Clock.monotonic() at start."""
     run_id: str

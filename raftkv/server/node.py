@@ -18,6 +18,7 @@ from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
 from raftkv.replicator import Applied
 from raftkv.server.access import Beginning, Guard, Registrar
+from raftkv.server.analytics import ANALYTICS_MARK, Survey
 from raftkv.server.clients import Accounting, ClientRegistry, GroupTicket, Ticket
 from raftkv.server.commands.sentinel import tell_of_master
 from raftkv.server.connections import Connection, Door, Feeder, Inlet, Routing
@@ -98,6 +99,7 @@ class ServerNode:
         self.metrics = metrics
         self.slowlog = Slowlog(settings.slowlog_max_len, settings.slowlog_log_slower_than)
         self.account = Accounting(clock, metrics, self.slowlog)
+        self.account.sampler.enable(settings.analytics)
         self.recovery = recovery
         self._directory = directory
         self._loop = loop = asyncio.get_running_loop()
@@ -128,6 +130,7 @@ class ServerNode:
 
         self._make_messengers()
         self._make_copiers()
+        self.survey = Survey(raft, self.account.sampler)
         self.calls = PeerCalls(raft, clock, self.saves.begin_compaction, request_s=request_s)
         self.registrar = Registrar(guard, beginning, machine.users, raft, self.calls, self.forwarder.submit, self.log)
         self.partings = Partings(
@@ -258,6 +261,7 @@ class ServerNode:
         self.calls.sweep()
         self.saves.step()
         self.metrics.sample(now)
+        self.account.sampler.step(now)
         self.backups.sweep()
         self.replicas.sweep()
         if self.archiver is not None:
@@ -328,6 +332,8 @@ class ServerNode:
             self.calls.on_message(peer, data)
         elif data[:1] == CHANNELS_MARK:
             self.pubsub.others.on_message(peer, data)
+        elif data[:1] == ANALYTICS_MARK:
+            self.survey.on_message(peer, data)
         elif data[:1] == EVENTUAL_MARK:
             if self.eventual is not None:
                 self.eventual.on_message(peer, data)
@@ -404,6 +410,7 @@ class ServerNode:
             self.clients_max = self._limit_clients(settings.maxclients)
         sizes = (self.settings.proto_max_bulk_len, self.settings.client_output_buffer_limit)
         self.settings = self._care.settings = self.guard.settings = settings
+        self.account.sampler.enable(settings.analytics)
         self.slowlog.max_len = settings.slowlog_max_len
         self.slowlog.threshold_us = settings.slowlog_log_slower_than
         self.metrics.slow_syncs.bound_s = settings.disk_slow_ms / 1000
@@ -440,6 +447,7 @@ class ServerNode:
         self.clients.reset_counters()
         self.account.hits = self.account.misses = 0
         self.machine.memory.evicted_keys = self.memory.peak = 0
+        self.account.sampler.reset()
 
     def process_usage(self) -> ProcessUsage:
         return read_process_usage()

@@ -17,6 +17,7 @@ from raftkv.consensus.links import Introduction
 from raftkv.consensus.node import RaftNode
 from raftkv.offline.repair import known_members
 from raftkv.server.access import KNOWS_USERS
+from raftkv.server.analytics import ANALYTICS
 from raftkv.server.disk import Disk
 from raftkv.server.memory import MEMORY_REPORTS
 from raftkv.server.pubsub import CHANNELS
@@ -39,7 +40,8 @@ def make_replica(settings: Settings, directory: DataDirectory, clock: Clock, dis
         known |= known_members(directory)
     me = Introduction(
         settings.cluster_id, settings.node_id, boot_id, settings.advertise, settings.http_listen,
-        settings.peer_advertise, directory.disk_id, directory.repairs, (CHANNELS, PARTING, KNOWS_USERS, MEMORY_REPORTS),
+        settings.peer_advertise, directory.disk_id, directory.repairs,
+        (ANALYTICS, CHANNELS, PARTING, KNOWS_USERS, MEMORY_REPORTS),
     )  # fmt: skip
     minimum_s = settings.election_timeout_ms / 1000
     return RaftNode(

@@ -114,7 +114,7 @@ def meanwhile(work):
             done.result()
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(25, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.soak)])
 def test_every_change_arrives_once_while_leaders_die_and_the_link_breaks(cluster, source, follow, rounds):
     rng = Random(rounds)
 

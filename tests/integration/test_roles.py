@@ -26,6 +26,7 @@ LEAST_ROLE = {
         auth hello quit reset
     """,
     "readonly": """
+        analyze anomalies health hotkeys stats suggest-ttl
         acl|cat acl|genpass acl|help acl|whoami asking bitcount bitfield_ro bitpos cget client|caching client|getname
         client|getredir client|help client|id client|info client|no-touch client|reply client|setinfo client|setname
         client|tracking client|trackinginfo cluster|countkeysinslot cluster|getkeysinslot cluster|help cluster|info
@@ -51,6 +52,7 @@ LEAST_ROLE = {
         json.mget json.objkeys json.objlen json.resp json.strlen json.type
     """,
     "readwrite": """
+        delete
         append bitfield bitop blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin cdecr cincr cincrby copy
         decr decrby del eval evalsha expire expireat fcall geoadd georadius georadiusbymember geosearchstore getdel
         getex getset hdel hincrby hincrbyfloat hmset hset hsetnx incr incrby incrbyfloat linsert lmove lmpop lpop lpush
@@ -64,6 +66,7 @@ LEAST_ROLE = {
         json.index|del json.merge json.mset json.numincrby json.nummultby json.set json.strappend json.toggle
     """,
     "admin": """
+        clear
         acl|deluser acl|dryrun acl|getuser acl|list acl|load acl|log acl|save acl|setuser acl|users bgrewriteaof bgsave
         client|kill client|list client|no-evict client|pause client|unblock client|unpause cluster|replicas
         cluster|slaves compact config|get config|resetstat config|rewrite config|set debug fault|cut fault|heal flushall

@@ -312,6 +312,8 @@ def test_what_config_get_shows_config_set_takes(data):
         value = data.draw(st.integers(one.kind.low, one.kind.high))
     elif isinstance(one.kind, Limit):
         value = data.draw(st.sampled_from([0, 1 << 40, "75%"]))
+    elif isinstance(one.default, bool):
+        value = data.draw(st.booleans())
     elif isinstance(one.kind, Name):
         value = data.draw(st.from_regex(one.kind.pattern, fullmatch=True))
     else:

@@ -87,7 +87,8 @@ MAY_IMPORT: Final[dict[str, frozenset[str]]] = {
 
 SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
     "telemetry": frozenset(),
-    "clients": frozenset({"telemetry"}),
+    "analytics": frozenset(),
+    "clients": frozenset({"telemetry", "analytics"}),
     "writes": frozenset({"telemetry", "clients"}),
     "access": frozenset({"telemetry", "clients", "writes"}),
     "reads": frozenset({"clients"}),
@@ -103,6 +104,7 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
         {
             "access",
             "memory",
+            "analytics",
             "feed",
             "tracking",
             "telemetry",
@@ -115,10 +117,10 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
             "pubsub",
         }
     ),
-    "commands": frozenset({"access", "telemetry", "clients", "disk", "eventual", "pubsub", "context"}),
+    "commands": frozenset({"access", "telemetry", "clients", "disk", "eventual", "pubsub", "context", "analytics"}),
     "connections": frozenset({"access", "telemetry", "clients", "writes", "waits", "reads", "context", "commands"}),
     "http": frozenset({"telemetry", "disk", "context", "commands"}),
-    "replica": frozenset({"access", "telemetry", "disk", "pubsub", "writes", "memory"}),
+    "replica": frozenset({"access", "telemetry", "disk", "pubsub", "writes", "memory", "analytics"}),
     "node": frozenset(
         {
             "telemetry",
@@ -133,6 +135,7 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
             "tracking",
             "feed",
             "memory",
+            "analytics",
             "commands",
             "connections",
             "http",

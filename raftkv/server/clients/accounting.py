@@ -1,10 +1,11 @@
-"""What commands cost and how they ended: command statistics, slow log, hits and misses."""
+"""What commands cost and how they ended: command statistics, slow log, hits and misses, samples of keys."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import islice
+from random import Random
 from typing import Final
 
 from raftkv.access.scripts import unwrapped
@@ -13,14 +14,17 @@ from raftkv.commands.registry import TABLE, Argv, Command, lookup
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
+from raftkv.server.analytics import Sampler
 from raftkv.server.clients.client import Client
 from raftkv.server.clients.monitors import Monitors
 from raftkv.server.clients.singles import Singles
 from raftkv.server.clients.tickets import Ticket
 from raftkv.server.telemetry import CommandStat, Metrics, Slowlog
+from raftkv.store.keyspace import DATABASES
 
 SLOW_NOTED_MAX: Final = 8
 """Tickets that one slow entry or read round leaves in the slow log: what made one of them slow made all slow."""
+_DATABASES: Final = frozenset(b"%d" % number for number in range(DATABASES))
 
 
 class Accounting:
@@ -32,6 +36,7 @@ class Accounting:
         self._slowlog = slowlog
         self.monotonic = clock.monotonic
         self.monitors = Monitors(clock)
+        self.sampler = Sampler(clock.monotonic(), Random())  # noqa: S311 -- picks samples, protects no secret
         self.hits = 0
         self.misses = 0
         self._stats: dict[bytes, CommandStat] = {}
@@ -58,8 +63,14 @@ class Accounting:
                 for name, count in (ticket.counts or Counter([argv[0] for argv in ticket.commands])).items():
                     counts[name] = counts.get(name, 0) + count
                     samples[name] = ticket
+        total = 0
         for name, count in counts.items():
+            total += count
             (self._stats.get(name) or self._stat(name, _named(name, samples[name]))).observe_many(count, seconds)
+        if self.sampler.skip >= total:
+            self.sampler.skip -= total
+        else:
+            self._sample(tickets)
         if self.monitors.clients:
             for ticket in tickets:
                 if ticket.client is not None:
@@ -71,6 +82,28 @@ class Accounting:
                 if client is not None:
                     self._slowlog.note(unwrapped(ticket.commands[0]), micros, client.address, client.name, self._wall_s)
 
+    def _sample(self, tickets: Sequence[Ticket]) -> None:
+        """Only a pipeline with a pick in it is parsed."""
+        sampler = self.sampler
+        for ticket in tickets:
+            if ticket.client is None:
+                continue
+            if sampler.skip >= ticket.count:
+                sampler.skip -= ticket.count
+                continue
+            if ticket.parsed is None:
+                sampler.parsed(len(ticket.raw or b""))
+            sampler.offer(ticket.database, ticket.commands)
+
+    def transaction(self, database: int, commands: list[Argv]) -> None:
+        """The data commands of a transaction that began in ``database`` were run."""
+        start = 0
+        for at, argv in enumerate(commands):
+            if argv[0].upper() == b"SELECT" and argv[1] in _DATABASES:
+                self.sampler.offer(database, commands[start:at])
+                database, start = int(argv[1]), at + 1
+        self.sampler.offer(database, commands[start:])
+
     def singles(self, singles: Singles, started: float) -> None:
         """Single commands that started together were answered."""
         self._metrics.bytes_out += singles.replied
@@ -78,6 +111,11 @@ class Accounting:
         for name, count in singles.counts.items():
             stat = self._stats.get(name) or self._stat(name, [name])
             stat.observe_many(count, seconds)
+        sampler, rows = self.sampler, singles.rows
+        if sampler.skip >= len(rows):
+            sampler.skip -= len(rows)
+        else:
+            self._sample_rows(singles.database, rows)
         if self.monitors.clients:
             for connection, row in singles:
                 self.monitors.tell(connection.client, parse_commands(row))
@@ -85,6 +123,11 @@ class Accounting:
             for connection, row in islice(singles, SLOW_NOTED_MAX):
                 client, argv = connection.client, parse_commands(row)[0]
                 self._slowlog.note(argv, int(seconds * 1e6), client.address, client.name, self._wall_s)
+
+    def _sample_rows(self, database: int, rows: list[bytes]) -> None:
+        for at in self.sampler.picks(len(rows)):
+            self.sampler.parsed(len(rows[at]))
+            self.sampler.look(database, parse_commands(rows[at])[0])
 
     def errors(self, failed: Iterable[tuple[Argv, Reply]]) -> None:
         """Commands and their replies; those that are errors count."""
@@ -101,6 +144,10 @@ class Accounting:
         stat.observe_many(1, seconds)
         if isinstance(value, RaftKVError):
             stat.errors += 1
+        elif command.scope == "data":
+            self.sampler.offer(client.db, (argv,))
+        elif command.name == "RUN":  # RAFT.SESSION RUN id sequence acknowledged command ...
+            self.sampler.offer(client.db, (argv[5:],))
         if self.monitors.clients:
             self.monitors.tell(client, (argv,))
         micros = int(seconds * 1e6)

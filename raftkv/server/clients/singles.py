@@ -42,29 +42,29 @@ class Singles:
     """Of clients with the same database and protocol."""
 
     def __init__(self, crowd: Crowd) -> None:
-        (self.database, self.proto, _), self._seats, self._rows, self.writes, self.counts = crowd
+        (self.database, self.proto, _), self._seats, self.rows, self.writes, self.counts = crowd
         self.replied = 0
         """Bytes."""
 
     def __len__(self) -> int:
-        return len(self._rows)
+        return len(self.rows)
 
     def __iter__(self) -> Iterator[tuple[Lone, bytes]]:
         """Connections that are still there, and what they asked."""
-        return ((seat.owner, row) for seat, row in zip(self._seats, self._rows, strict=True) if seat.owner is not None)
+        return ((seat.owner, row) for seat, row in zip(self._seats, self.rows, strict=True) if seat.owner is not None)
 
     # ------------------------------------------------------------ run
     def run(self, runner: Runner, context: Context) -> tuple[list[bytes], int]:
         """The replies up to the first unusual one, and how many are nil."""
         context.db_index = self.database
-        return runner.answer_each(context, self._rows, self.proto, writes=self.writes)
+        return runner.answer_each(context, self.rows, self.proto, writes=self.writes)
 
     def run_one(self, runner: Runner, context: Context, place: int) -> Answered:
         """An unusual one."""
         owner: Lone | None = self._seats[place].owner
         context.db_index = self.database
         room = 0 if owner is None else owner.room
-        return runner.answer(context, self._rows[place], 1, self.proto, room, writes=self.writes)
+        return runner.answer(context, self.rows[place], 1, self.proto, room, writes=self.writes)
 
     # ------------------------------------------------------------ answer
     def answer(self, replies: list[bytes]) -> None:
@@ -80,7 +80,7 @@ class Singles:
 
     def fail(self, error: RaftKVError) -> None:
         """The same error for all."""
-        for place, row in enumerate(self._rows):
+        for place, row in enumerate(self.rows):
             self.answer_one(place, encoded(parse_commands(row), [error], self.proto, ERROR_ROOM))
 
     def _answer(self, seats: list[Seat], replies: list[bytes]) -> None:
@@ -93,7 +93,7 @@ class Singles:
     # ------------------------------------------------------------ some of them
     def taken_out(self, places: list[int]) -> Singles:
         """Those as singles of their own, which do not belong to these any more."""
-        rows = [self._rows[place] for place in places]
+        rows = [self.rows[place] for place in places]
         counts: Counter[bytes] = Counter()
         for row in rows:
             found = fast.scan(row, len(row))
@@ -102,6 +102,6 @@ class Singles:
         seats = [self._seats[place] for place in places]
         gone = set(places)
         self._seats = [one for place, one in enumerate(self._seats) if place not in gone]
-        self._rows = [one for place, one in enumerate(self._rows) if place not in gone]
+        self.rows = [one for place, one in enumerate(self.rows) if place not in gone]
         self.counts = {name: left for name, count in self.counts.items() if (left := count - counts[name])}
         return Singles(((self.database, self.proto, self.writes), seats, rows, self.writes, counts))

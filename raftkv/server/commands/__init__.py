@@ -8,6 +8,7 @@ from __future__ import annotations
 from raftkv.server.commands import (
     acl,
     alarms,
+    analytics,
     backup,
     client,
     cluster,
@@ -18,6 +19,7 @@ from raftkv.server.commands import (
     eventual,
     faults,
     feed,
+    health,
     info,
     introspection,
     membership,
@@ -36,6 +38,7 @@ from raftkv.server.commands import (
 __all__ = [
     "acl",
     "alarms",
+    "analytics",
     "backup",
     "client",
     "cluster",
@@ -46,6 +49,7 @@ __all__ = [
     "eventual",
     "faults",
     "feed",
+    "health",
     "info",
     "introspection",
     "membership",

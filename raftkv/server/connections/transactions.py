@@ -91,6 +91,8 @@ def exec_(connection: Turns, argv: Argv, run: Run | None = None) -> Reply:
     def merge(result: Any) -> Reply:
         if connection.node.account.monitors.clients:
             connection.node.account.monitors.tell(client, queue)
+        if result is not NIL_ARRAY:
+            connection.node.account.transaction(client.db, data)
         if kept:
             note_reads(connection, data, here=reads_only)
         if result is NIL_ARRAY or run is not None:

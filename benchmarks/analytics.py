@@ -1,0 +1,83 @@
+"""What observing keys costs a node: ``python -m benchmarks.analytics``, a little over a minute.
+
+Two runs of the same load differ by more than the cost. So the node itself clocks the processor time of the functions that
+pick, parse and count samples: all of analytics but one comparison and one subtraction for each batch of commands.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from chaos.cluster import Cluster
+from raftkv.cli.connection import Connection, as_fields
+from raftkv.cli.topology import free_layout
+from raftkv.commands.registry import command
+from raftkv.server.analytics import Sampler
+from raftkv.server.clients import Accounting
+
+CASES: Final = (("get", 1, 1), ("get", 50, 1), ("get", 50, 100), ("set", 50, 1), ("set", 50, 16))
+"""Test of redis-benchmark, clients, pipeline."""
+WARM_S: Final = 3.0
+"""The credit for exact counts is spent by then."""
+MEASURED_S: Final = 10.0
+"""One whole window, whose end costs something, too."""
+
+
+def instrument() -> None:
+    """In the node, before it starts."""
+    spent = 0
+
+    def clocked(function: Callable[..., None]) -> Callable[..., None]:
+        def call(*arguments: Any) -> None:
+            nonlocal spent
+            began = time.thread_time_ns()
+            function(*arguments)
+            spent += time.thread_time_ns() - began
+
+        return call
+
+    for owner, name in ((Accounting, "_sample"), (Accounting, "_sample_rows"), (Sampler, "step")):
+        setattr(owner, name, clocked(getattr(owner, name)))
+    declare = command("SPENT", arity=1, flags="", group="server", since="", summary="", scope="server")
+    declare(lambda *_: {b"counting": spent, b"process": time.process_time_ns()})
+
+
+def _measure(node: Connection) -> tuple[float, float, float]:
+    """The share of counting in the processor time; that time in microseconds a command, and in cores."""
+    readings = []
+    for seconds in (WARM_S, MEASURED_S):
+        time.sleep(seconds)
+        readings.append(as_fields(node.ask("SPENT")) | as_fields(node.ask("STATS")))
+    counting, process, commands = (
+        int(readings[1][one]) - int(readings[0][one]) for one in ("counting", "process", "commands")
+    )
+    return counting / process, process / commands / 1000, process / 1e9 / MEASURED_S
+
+
+def main() -> None:
+    """Print a table."""
+    print("| load | µs a command | cores used | of that, analytics |\n|---|---|---|---|")
+    with tempfile.TemporaryDirectory() as folder:
+        cluster = Cluster(free_layout(1, Path(folder)), fsync="no")
+        try:
+            cluster.start_patched(0, "from benchmarks.analytics import instrument\ninstrument()")
+            cluster.wait_ready()
+            for test, clients, pipeline in CASES:
+                words = f"redis-benchmark -p {cluster.ports[0]} -t {test} -c {clients} -P {pipeline} -d 64 -r 100000 -n 2000000000"
+                with cluster.connect(0) as node, subprocess.Popen(words.split(), stdout=subprocess.DEVNULL) as load:
+                    try:
+                        share, micros, cores = _measure(node)
+                    finally:
+                        load.kill()
+                print(f"| {test.upper()} {clients}x{pipeline} | {micros:.2f} | {cores:.2f} | {share:.1%} |", flush=True)
+        finally:
+            cluster.close()
+
+
+if __name__ == "__main__":
+    main()

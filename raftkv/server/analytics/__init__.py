@@ -1,0 +1,21 @@
+"""Which keys clients use, and how that changes. Each node observes its own clients; nothing here is replicated."""
+
+from raftkv.server.analytics.estimates import Estimate
+from raftkv.server.analytics.histories import Usage, suggest_ttl
+from raftkv.server.analytics.sampler import Sampler
+from raftkv.server.analytics.survey import ANALYTICS, ANALYTICS_MARK, Question, Report, Survey
+from raftkv.server.analytics.windows import RANKED_MAX, Ranking
+
+__all__ = [
+    "ANALYTICS",
+    "ANALYTICS_MARK",
+    "RANKED_MAX",
+    "Estimate",
+    "Question",
+    "Ranking",
+    "Report",
+    "Sampler",
+    "Survey",
+    "Usage",
+    "suggest_ttl",
+]

@@ -1,0 +1,117 @@
+"""ANALYZE, HOTKEYS, SUGGEST-TTL, ANOMALIES: kvlite's questions, answered from what all members have observed."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.registry import Argv, command
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import Reply
+from raftkv.server.analytics import RANKED_MAX, Estimate, Question, Ranking, Report, Usage, suggest_ttl
+from raftkv.server.context import ServerContext
+
+_FLAGS: Final = "readonly noscript stale no_multi"
+_SINCE: Final = "raftkv 0.1.0"
+_COMPLEXITY: Final = "O(N) with N the number of members"
+_HOTKEYS_DEFAULT: Final = 10
+
+
+async def _ask(context: ServerContext, question: Question) -> tuple[dict[str, Report], dict[bytes, Reply]]:
+    """The reports by member, and the fields with which every answer ends."""
+    answers = sorted((await context.node.survey.ask(question)).items())
+    reports = {node: report for node, report in answers if report is not None}
+    if not reports:
+        raise CommandError("no node that answered observes its clients: CONFIG SET analytics yes, on each of them")
+    weight = max(one.weight for one in reports.values())
+    return reports, {
+        b"observed": b"every command" if weight == 1 else b"a sample, at times only 1 command in %d" % weight,
+        b"nodes": [node.encode() for node in reports],
+        b"nodes_missing": [node.encode() for node, report in answers if report is None],
+    }
+
+
+async def _usage(context: ServerContext, key: bytes) -> tuple[Usage, dict[bytes, Reply]]:
+    reports, coverage = await _ask(context, Question("usage", context.client.db, key))
+    return Usage.of([one.usage for one in reports.values() if one.usage is not None]), coverage
+
+
+def _counts(count: Estimate) -> dict[bytes, Reply]:
+    return {
+        b"uses": count.uses,
+        b"reads": count.reads,
+        b"writes": count.writes,
+        b"uses_at_least": count.at_least,
+        b"uses_at_most": count.at_most,
+    }
+
+
+def _ago(seconds: float) -> int | None:
+    return None if seconds == inf else round(seconds)
+
+
+def _window_s(reports: dict[str, Report]) -> int:
+    return round(max(one.window_s for one in reports.values()))
+
+
+@command("ANALYZE", arity=2, flags=_FLAGS, keys=(1, 1, 1), group="server", since=_SINCE, scope="server", syntax="key",
+         summary="How often and when a key was read and written, on all nodes.", complexity=_COMPLEXITY)  # fmt: skip
+async def analyze(context: ServerContext, argv: Argv) -> Reply:
+    usage, coverage = await _usage(context, argv[1])
+    return {
+        **_counts(usage.count),
+        b"first_seen_s_ago": _ago(usage.first_s) if usage.count.samples else None,
+        b"last_read_s_ago": _ago(usage.read_s),
+        b"last_write_s_ago": _ago(usage.written_s),
+        b"history": b"complete" if usage.complete else b"earlier uses may be forgotten",
+        **coverage,
+    }
+
+
+@command("SUGGEST-TTL", arity=2, flags=_FLAGS, keys=(1, 1, 1), group="server", since=_SINCE, scope="server", syntax="key",
+         summary="A time to live that suits how a key is used, and why. It changes nothing.", complexity=_COMPLEXITY)  # fmt: skip
+async def suggest(context: ServerContext, argv: Argv) -> Reply:
+    usage, coverage = await _usage(context, argv[1])
+    ttl_s, confidence, reason = suggest_ttl(usage)
+    return {b"ttl_s": ttl_s, b"reason": reason.encode(), b"confidence": confidence.encode(), **coverage}
+
+
+@command("HOTKEYS", arity=-1, flags=_FLAGS, group="server", since=_SINCE, scope="server", syntax="[count]",
+         summary="The keys of this database that were used most in the last five minutes, on all nodes.",
+         complexity=_COMPLEXITY)  # fmt: skip
+async def hotkeys(context: ServerContext, argv: Argv) -> Reply:
+    if len(argv) > 2:
+        raise syntax_error()
+    count = _HOTKEYS_DEFAULT
+    if len(argv) == 2:
+        count = parse_int(argv[1], f"the count must be an integer from 1 to {RANKED_MAX}", low=1, high=RANKED_MAX)
+    reports, coverage = await _ask(context, Question("ranking", context.client.db))
+    ranking = Ranking.of(one.ranking for one in reports.values() if one.ranking is not None)
+    keys = [{b"key": key, **_counts(one)} for key, one in list(ranking.keys.items())[:count]]
+    return {b"keys": keys, b"window_s": _window_s(reports), **coverage}
+
+
+@command("ANOMALIES", arity=1, flags=_FLAGS, group="server", since=_SINCE, scope="server",
+         summary="Bursts on keys, spikes and drops of this database's traffic in the last minute, node by node.",
+         complexity=_COMPLEXITY)  # fmt: skip
+async def anomalies(context: ServerContext, _argv: Argv) -> Reply:
+    reports, coverage = await _ask(context, Question("anomalies", context.client.db))
+    found = [(node, one) for node, report in reports.items() for one in report.anomalies or ()]
+    return {
+        b"anomalies": [
+            {
+                b"kind": one.kind.encode(),
+                b"key": one.key,
+                b"node": node.encode(),
+                b"s_ago": round(one.ago_s),
+                b"uses": one.seen,
+                b"usual": one.usual,
+                b"deviations": int(one.deviations),
+            }
+            for node, one in sorted(found, key=lambda pair: -pair[1].deviations)
+        ],
+        b"window_s": _window_s(reports),
+        b"nodes_learning": [node.encode() for node, report in reports.items() if report.anomalies is None],
+        **coverage,
+    }

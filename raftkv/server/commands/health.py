@@ -1,0 +1,76 @@
+"""STATS and HEALTH, kvlite's words: this node at a glance. INFO and RAFT.STATUS have the details."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Final
+
+from raftkv import __version__
+from raftkv.commands.registry import Argv, command
+from raftkv.errors import RaftKVError
+from raftkv.protocol.replies import Reply
+from raftkv.server.clients import completed
+from raftkv.server.commands.alarms import alarm_texts
+from raftkv.server.commands.common import text
+from raftkv.server.context import Node, ServerContext, databases_of
+
+MAJORITY_S: Final = 1.0
+"""How long HEALTH waits for a majority to confirm that this node is up to date."""
+
+
+@command("STATS", arity=1, flags="loading stale", group="server", since="raftkv 0.1.0", scope="server",
+         summary="The main figures of this node: keys, clients, commands, memory, log.")  # fmt: skip
+def stats(context: ServerContext, _argv: Argv) -> Reply:
+    node = context.node
+    status, counted, databases = node.replicator.status(), node.statistics(), databases_of(node)
+    return {
+        b"node": status.node_id.encode(),
+        b"role": status.role.encode(),
+        b"uptime_s": int(node.clock.monotonic() - node.started),
+        b"keys": sum(one.size for one in databases),
+        b"keys_with_ttl": sum(one.expires_count for one in databases),
+        b"expired_keys": counted.expired_keys,
+        b"connections": node.clients.count,
+        b"commands": counted.commands_processed,
+        b"commands_per_s": round(counted.ops_per_s),
+        b"hits": counted.keyspace_hits,
+        b"misses": counted.keyspace_misses,
+        b"errors": sum(counted.errors.values()),
+        b"resident_bytes": node.process_usage().rss_bytes,
+        b"log_bytes": node.replicator.disk().log_bytes,
+        b"applied_index": status.applied_index,
+        b"snapshot_index": status.snapshot_index,
+    }
+
+
+@command("HEALTH", arity=1, flags="noscript loading stale no_multi", group="server", since="raftkv 0.1.0", scope="server",
+         summary="As JSON: whether this node is healthy, degraded or unavailable, and why.")  # fmt: skip
+async def health(context: ServerContext, _argv: Argv) -> Reply:
+    node = context.node
+    failure = await _why_unavailable(node)
+    status = node.replicator.status()
+    unreached = [f"no link to {name}" for name, peer in sorted(status.peers.items()) if not peer.connected]
+    problems = list(filter(None, [failure, status.repairing, *alarm_texts(node), *unreached]))
+    body = {
+        "status": "unavailable" if failure else "degraded" if problems else "healthy",
+        "problems": problems,
+        "node": status.node_id,
+        "role": status.role,
+        "leader": status.leader_id,
+        "version": __version__,
+    }
+    return text(json.dumps(body))
+
+
+async def _why_unavailable(node: Node) -> str:
+    """Empty if a linearizable read succeeds now: a node that was just cut off cannot tell otherwise."""
+    if halted := node.replicator.status().halted:
+        return halted
+    try:
+        await asyncio.wait_for(completed(node.replicator.read_barrier), MAJORITY_S)
+    except TimeoutError:
+        return f"no read within {MAJORITY_S:g} s: this node is catching up, or there is no leader with a majority"
+    except RaftKVError as error:
+        return error.message
+    return ""
