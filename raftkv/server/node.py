@@ -99,7 +99,6 @@ class ServerNode:
         self.metrics = metrics
         self.slowlog = Slowlog(settings.slowlog_max_len, settings.slowlog_log_slower_than)
         self.account = Accounting(clock, metrics, self.slowlog)
-        self.account.sampler.enable(settings.analytics)
         self.recovery = recovery
         self._directory = directory
         self._loop = loop = asyncio.get_running_loop()
@@ -130,7 +129,6 @@ class ServerNode:
 
         self._make_messengers()
         self._make_copiers()
-        self.survey = Survey(raft, self.account.sampler)
         self.calls = PeerCalls(raft, clock, self.saves.begin_compaction, request_s=request_s)
         self.registrar = Registrar(guard, beginning, machine.users, raft, self.calls, self.forwarder.submit, self.log)
         self.partings = Partings(
@@ -147,12 +145,14 @@ class ServerNode:
         self._hear()
 
     def _make_messengers(self) -> None:
-        """All that tells clients something unasked."""
+        """All that tells clients what other clients do."""
         raft, machine, loop = self.raft, self.machine, self._loop
         others, born_ms = Others(raft, lambda: raft.links.info, loop.call_later), self.clock.wall_ms()
         self.pubsub = PubSub(others, lambda: self.recovery.over or machine.stamp_ms >= born_ms)
         self._notifications = Notifications(machine, self.pubsub)
         self._notifications.choose(self.settings.notify_keyspace_events)
+        self.account.sampler.enable(self.settings.analytics)
+        self.survey = Survey(raft, self.account.sampler)
         self.tracking = Tracking(machine, self.clients, loop.call_soon)
         past = Past(raft.replica, Path(self._directory.snapshot_path), self.settings.archive_dir)
         self.feed = Feed(raft, machine, past, lambda: self.settings, self.clock.monotonic)

@@ -251,6 +251,23 @@ def test_tls_users_and_refusals(shared_cluster, tmp_path, follow):
         assert not differences(contents(shared_cluster), contents_of_redis(source))
 
 
+def test_a_cluster_that_could_not_keep_the_keys_says_so(make_cluster, source):
+    cluster = make_cluster(1, eventual="15")
+    do(source, "SETRANGE large 3000000 x")
+    for policy, database, message in (
+        ("allkeys-lru", "0", "may evict"),
+        ("noeviction", "0:15", "15 is eventual"),
+        ("noeviction", "0", "OOM"),
+    ):
+        with cluster.connect(0) as connection:
+            connection.ask("CONFIG", "SET", "maxmemory", "2mb", "maxmemory-policy", policy)
+        with meanwhile(lambda: source.incr("n")):
+            done = FORKS.run(
+                "import", "--follow", f"redis://{address(source)}", "--to", cluster.addresses[0], "--database", database
+            )
+        assert (done.returncode, message in done.stderr) == (1, True), done.stderr
+
+
 def test_one_copy_in_and_out_again_to_a_file_and_a_running_redis(shared_cluster, source, tmp_path):
     def run(*words):
         done = FORKS.run(*words, shared_cluster.addresses[shared_cluster.follower()])

@@ -35,7 +35,7 @@ class Unreliable(Target):
     """Its cluster is a keyspace, and the next transaction has the ``fate`` that a test chooses."""
 
     def __init__(self):
-        client = Mock(execute=Mock(side_effect=ResponseError("ERR no database is eventual")))
+        client = Mock(execute=Mock(side_effect=[ResponseError("ERR no database is eventual")] * 16 + [b"maxmemory:0"]))
         super().__init__(lambda _: client, "redis", lambda _: None)
         self.keyspace, self.fate = Keyspace(), ""
         self.keyspace.now_ms = 1000

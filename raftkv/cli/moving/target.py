@@ -53,6 +53,7 @@ class Target:
         self.home = max(set(range(DATABASES)) - self._eventual, default=0)
         """The database of owner and ledger: the one that is least likely to be in use."""
         self._client = client_of(self.home)
+        _refuse_eviction(self._client)
         self._waiting = waiting
         self.ledger = f"raftkv:import:{name}".encode()
         self._owner, self._token = self.ledger + b":owner", secrets.token_hex(16).encode()
@@ -164,6 +165,14 @@ class Target:
         if isinstance(request.reply, RaftKVError):
             raise request.reply
         return request.reply
+
+
+def _refuse_eviction(client: RaftKV[bytes]) -> None:
+    if {b"maxmemory:0", b"maxmemory_policy:noeviction"}.isdisjoint(client.execute("INFO", "memory").split()):
+        raise RaftKVError(
+            "the cluster may evict keys, and the next change to such a key would give it a wrong value: CONFIG SET "
+            "maxmemory-policy noeviction, until you have switched over"
+        )
 
 
 def _is_eventual(client: RaftKV[bytes]) -> bool:
