@@ -18,6 +18,7 @@ import redis.exceptions
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from raftkv.cli import tls
 from raftkv.client import RaftKV, WatchError
 from raftkv.errors import RaftKVError
 
@@ -89,7 +90,7 @@ class PlainClient:
             host, _, port = next(self._nodes).rpartition(":")
             found = redis.Redis(
                 host=host, port=int(port), db=self._database, password=self._password, socket_timeout=REDIS_TIMEOUT_S,
-                socket_connect_timeout=1.0, retry=Retry(NoBackoff(), 0), single_connection_client=False,
+                socket_connect_timeout=1.0, retry=Retry(NoBackoff(), 0), single_connection_client=False, **tls.arguments(),
             )  # fmt: skip
             try:
                 found.ping()
@@ -174,7 +175,12 @@ class OwnClient:
 
     def __init__(self, addresses: Sequence[str], *, database: int = 0, password: str = "") -> None:
         self._client = RaftKV(
-            addresses, deadline_s=DEADLINE_S, max_connections=1, db=database, password=password or None
+            addresses,
+            deadline_s=DEADLINE_S,
+            max_connections=1,
+            db=database,
+            password=password or None,
+            **tls.arguments(),
         )
 
     def connect(self) -> None:

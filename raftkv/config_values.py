@@ -184,6 +184,26 @@ class YesNo:
 
 
 @dataclass(frozen=True, slots=True)
+class Demand:
+    """A switch that may have a position in between, ``optional``. Empty: it follows from other settings."""
+
+    choice: Choice = Choice(("no", "optional", "yes"))
+
+    @property
+    def allowed(self) -> str:
+        return self.choice.allowed
+
+    def read(self, raw: object) -> str:
+        try:
+            return YesNo().show(YesNo().read(raw))  # YAML and TOML make true of a yes
+        except ValueError:
+            return "" if raw == "" else self.choice.read(raw)
+
+    def show(self, value: str) -> str:
+        return value
+
+
+@dataclass(frozen=True, slots=True)
 class Name:
     """A short identifier."""
 

@@ -38,7 +38,7 @@ class Attached:
         found = [self._fields(place, "node") for place in range(len(self.addresses))]
         if not any(found):
             raise ConfigError(
-                f"no raftkv node answers at {', '.join(self.addresses)}: is it there, and is the password right?"
+                f"no raftkv node answers at {', '.join(self.addresses)}: is it there, and is the password right? Does it need --tls, or other certificates?"
             )
         self.names: Sequence[str] = [
             (one or {}).get("node", address) for one, address in zip(found, self.addresses, strict=True)

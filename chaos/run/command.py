@@ -9,6 +9,8 @@ from typing import Annotated, Final
 
 import typer
 
+from raftkv.cli.tls_options import connects
+
 app = typer.Typer(
     help="Let clients work on a cluster while it is broken, and judge what they were told.", no_args_is_help=True
 )
@@ -16,6 +18,7 @@ EXIT_CODES: Final = {"ok": 0, "refuted": 1, "unknown": 3}
 
 
 @app.command("run")
+@connects
 def run(
     workload: Annotated[
         str, typer.Option("--workload", "-w", metavar="NAME,...", help="What clients do; see `raftkv chaos list`. Or all.")

@@ -7,7 +7,7 @@ import shutil
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
@@ -21,6 +21,7 @@ from chaos.run.runner import Plan, Run, Say
 from chaos.run.targets import Processes, Target, hook
 from chaos.run.verdict import print_verdict
 from chaos.workloads import WORKLOADS, Workload
+from raftkv.cli import tls
 from raftkv.errors import ConfigError
 
 SEED_MAX: Final = 1_000_000
@@ -57,7 +58,8 @@ def start(wishes: Wishes) -> Answer:
         )
     attached, nemeses = _attached(wishes, nemeses)
     directory = _new_directory(wishes)
-    with _told() as say:
+    certified = attached is None and tls.arguments()
+    with _told() as say, tls.own_authority(directory / "nodes" / "tls") if certified else nullcontext():
         say(f"seed {seed}: starting")
         target = attached or _processes(wishes, nemeses, seed, directory / "nodes")
         try:

@@ -31,6 +31,7 @@ from raftkv.cli.repair import repair
 from raftkv.cli.restore import restore
 from raftkv.cli.server import CONFIG, serve
 from raftkv.cli.snapshot import app as snapshot_app
+from raftkv.cli.tls_options import connects
 from raftkv.cli.users import app as users_app
 from raftkv.cli.wal import app as wal_app
 from raftkv.config import SETTINGS, Setting, load
@@ -115,6 +116,7 @@ _declare_server()
 # --------------------------------------------------------------------------- dev
 @app.command("dev", rich_help_panel=RUN)
 def _dev(
+    context: typer.Context,
     nodes: Annotated[int, typer.Option("--nodes", help="Number of nodes.")] = 3,
     port: Annotated[
         int,
@@ -133,16 +135,23 @@ def _dev(
     faults: Annotated[
         bool, typer.Option("--faults", help="Allow FAULT CUT and FAULT HEAL, to try partitions.")
     ] = False,
+    with_tls: Annotated[
+        bool, typer.Option("--tls", help="TLS on all ports, with an authority of its own that is kept in DATA/tls.")
+    ] = False,
 ) -> None:
     """Run a cluster on this machine, one process for each node; Ctrl-C stops it and keeps the data.
 
     Settings for every node: --config, or the environment (RAFTKV_FSYNC=everysec raftkv dev).
     """
-    from raftkv.cli import dev, topology
+    from raftkv.cli import dev, tls, topology
 
     members = topology.fixed_layout(nodes, port, data)
     flags = ({"eventual": eventual} if eventual else {}) | ({"faults": "yes"} if faults else {})
+    if with_tls:
+        context.with_resource(tls.own_authority(data / "tls"))
     settings = load(config, os.environ, flags)  # a wrong value is told once, before anything starts
+    reach = dev.Reach.of(settings, tls.arguments())
+    context.with_resource(tls.to_own_nodes(settings))
     cluster = dev.Cluster(
         members,
         extra=[
@@ -151,6 +160,7 @@ def _dev(
             *(["--faults"] if faults else []),
         ],
         restart=restart,
+        reach=reach,
         password=settings.requirepass.reveal(),
     )
     raise typer.Exit(cluster.run())
@@ -159,7 +169,7 @@ def _dev(
 # ----------------------------------------------------------------------- cluster
 app.add_typer(cluster_app, name="cluster", rich_help_panel=USE)
 app.add_typer(users_app, name="user", rich_help_panel=USE)
-app.command("audit", rich_help_panel=USE)(audit)
+app.command("audit", rich_help_panel=USE)(connects(audit))
 app.add_typer(archive_app, name="archive", rich_help_panel=KEEP)
 app.add_typer(backup_app, name="backup", rich_help_panel=KEEP)
 
@@ -180,6 +190,7 @@ class OutputFormat(StrEnum):
 
 
 @app.command("cli", context_settings={"allow_interspersed_args": False}, rich_help_panel=USE)
+@connects
 def _cli(
     command: Annotated[
         list[str] | None, typer.Argument(help="A command and its arguments.", show_default=False)
@@ -257,7 +268,7 @@ def _lines(source: Any) -> TextIOWrapper:
 def _pipe(shell: Shell, timeout_s: float) -> int:
     from raftkv.cli.pipe import pump
 
-    outcome = pump(shell.connect().fileno(), sys.stdin.fileno(), timeout_s=timeout_s)
+    outcome = pump(shell.connect().stream, sys.stdin.fileno(), timeout_s=timeout_s)
     for text in outcome.first_errors:
         print(text, file=sys.stderr)
     print(f"errors: {outcome.errors}, replies: {outcome.replies}")
@@ -268,6 +279,7 @@ def _pipe(shell: Shell, timeout_s: float) -> int:
 
 # ------------------------------------------------------------------------- bench
 @app.command("bench", rich_help_panel=USE)
+@connects
 def _bench(
     workloads: Annotated[
         str,
@@ -316,8 +328,8 @@ def _bench(
 
 
 # ------------------------------------------- what has modules of its own for its options
-app.command("import", rich_help_panel=USE)(import_file)
-app.command("export", rich_help_panel=USE)(export)
+app.command("import", rich_help_panel=USE)(connects(import_file))
+app.command("export", rich_help_panel=USE)(connects(export))
 app.command("restore", rich_help_panel=KEEP)(restore)
 app.command("diff", rich_help_panel=KEEP)(diff)
 app.command("recover", rich_help_panel=RESCUE)(recover)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Final, NoReturn, Self
 import typer
 
 from raftkv.cli.options import Host, Password, Port, User
+from raftkv.cli.tls_options import connects
 from raftkv.clock import SystemClock
 from raftkv.errors import RaftKVError
 
@@ -39,6 +40,7 @@ AsJson = Annotated[bool, typer.Option("--json", help="One JSON object on standar
 
 
 @app.callback()
+@connects
 def backup(
     context: typer.Context,
     output: Annotated[

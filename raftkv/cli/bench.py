@@ -21,13 +21,16 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field, replace
 from multiprocessing import get_context
+from ssl import SSLContext
 from typing import Final, cast
 
 import hiredis
 import uvloop
 
+from raftkv.cli import tls
 from raftkv.cli.resp import encode
 from raftkv.errors import ConfigError, RaftKVError
+from raftkv.tls.mistakes import explain, is_mistake
 
 RECONNECT_DELAY_S: Final = 0.1
 RECONNECTS_MAX: Final = 50
@@ -187,15 +190,19 @@ class _Client(asyncio.Protocol):
         self._transport.close()
 
 
-async def _client(load: _Load) -> None:
+async def _client(load: _Load, context: SSLContext | None) -> None:
     """One client until the work is done: connects, and connects again when it was cut off."""
     loop = asyncio.get_running_loop()
     greeting = encode(["AUTH", load.plan.password]) if load.plan.password else b""
     failures = 0
     while failures < RECONNECTS_MAX:
         try:
-            _, client = await loop.create_connection(lambda: _Client(load, greeting), load.plan.host, load.plan.port)
-        except OSError:
+            _, client = await loop.create_connection(
+                lambda: _Client(load, greeting), load.plan.host, load.plan.port, ssl=context
+            )
+        except OSError as error:
+            if is_mistake(error):
+                raise RaftKVError(f"{load.plan.host}:{load.plan.port}: {explain(error)}") from None
             load.result.errors["cannot connect"] += 1
             failures += 1
         else:
@@ -209,9 +216,9 @@ async def _client(load: _Load) -> None:
 
 
 async def _all_clients(plan: Plan) -> Result:
-    load = _Load(plan)
+    load, context = _Load(plan), tls.context()
     cpu, began = time.process_time(), time.perf_counter()
-    await asyncio.gather(*(_client(load) for _ in range(plan.clients)))
+    await asyncio.gather(*(_client(load, context) for _ in range(plan.clients)))
     load.result.elapsed_s = time.perf_counter() - began
     load.result.cpu_s = time.process_time() - cpu
     return load.result

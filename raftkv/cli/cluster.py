@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 import typer
 
 from raftkv.cli.options import Host, Password, Port, User
+from raftkv.cli.tls_options import connects
 from raftkv.errors import RaftKVError
 
 if TYPE_CHECKING:
@@ -92,7 +93,7 @@ def _command(name: str) -> Callable[[Callable[..., None]], None]:
         call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # what inspect.signature reads
         call.__annotations__ = {one.name: one.annotation for one in parameters}
         call.__doc__ = run.__doc__
-        app.command(name)(call)
+        app.command(name)(connects(call))
 
     return declare
 

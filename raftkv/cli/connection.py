@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import socket
+from ssl import SSLError
 from typing import Final, Self
 
+from raftkv.cli import tls
 from raftkv.cli.resp import ErrorText, Map, Parser, Push, Value, encode
 from raftkv.errors import PartialError, RaftKVError, UnknownOutcomeError
+from raftkv.tls.mistakes import explain
 
 RECEIVE_SIZE: Final = 1024 * 1024
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -24,11 +27,17 @@ class ReplyError(RaftKVError):
 class Connection:
     """Send a command, read its reply. Raises OSError (refused, timed out, closed) and ProtocolError.
 
-    ``timeout_s`` bounds each wait for bytes; None waits as long as the server takes.
+    ``timeout_s`` bounds each wait for bytes; None waits as long as the server takes. TLS is as :mod:`raftkv.cli.tls` says.
     """
 
     def __init__(self, host: str, port: int, *, timeout_s: float | None = None) -> None:
+        context = tls.context()
         self._socket = socket.create_connection((host, port), timeout_s or CONNECT_TIMEOUT_S)
+        if context is not None:
+            try:
+                self._socket = context.wrap_socket(self._socket, server_hostname=host)
+            except SSLError as error:
+                raise ConnectionError(explain(error)) from error
         self._socket.settimeout(timeout_s)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._parser = Parser()
@@ -43,9 +52,10 @@ class Connection:
         """Close the socket; closing twice does nothing."""
         self._socket.close()
 
-    def fileno(self) -> int:
-        """For select."""
-        return self._socket.fileno()
+    @property
+    def stream(self) -> socket.socket:
+        """For whoever reads and writes by themselves from now on."""
+        return self._socket
 
     def send(self, data: bytes) -> None:
         """Write bytes that are already RESP or inline commands."""
@@ -53,7 +63,10 @@ class Connection:
 
     def receive(self) -> bytes:
         """The next bytes, unparsed."""
-        data = self._socket.recv(RECEIVE_SIZE)
+        try:
+            data = self._socket.recv(RECEIVE_SIZE)
+        except SSLError as error:  # that our certificate is refused comes in place of the first reply
+            raise ConnectionError(explain(error)) from error
         if not data:
             raise ConnectionResetError("the server closed the connection")
         return data

@@ -11,13 +11,15 @@ import select
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from shlex import quote
 from typing import Final
 
 from raftkv.cli import probe
 from raftkv.cli.topology import LOOPBACK, Member, log_tail, ports_in_use, spawn
+from raftkv.config import Settings
 from raftkv.errors import ConfigError
 
 STOP_GRACE_S: Final = 10.0
@@ -48,6 +50,24 @@ class Running:
         return self.process.poll() is None
 
 
+@dataclass(frozen=True, slots=True)
+class Reach:
+    """What the commands that are suggested need for TLS."""
+
+    cli: str = ""
+    curl: str = ""
+    scheme: str = "http"
+
+    @classmethod
+    def of(cls, settings: Settings, client: Mapping[str, object]) -> Reach:
+        """``client``: the arguments of :mod:`raftkv.cli.tls`."""
+        trust = f" --cacert {quote(str(settings.tls_ca_cert_file))}" if settings.tls_ca_cert_file else ""
+        cli = "" if settings.tls_clients == "no" else f" --tls{trust}"
+        if settings.tls_auth_clients == "yes":
+            cli += "".join(f" --{one} {quote(str(client.get(f'ssl_{one}file', 'FILE')))}" for one in ("cert", "key"))
+        return cls(cli) if settings.tls_http == "no" else cls(cli, trust, "https")
+
+
 @dataclass(slots=True)
 class Cluster:
     """The nodes of one ``raftkv dev``."""
@@ -57,6 +77,7 @@ class Cluster:
     """Further words for every ``raftkv server``."""
     restart: bool = False
     password: str = ""
+    reach: Reach = field(default_factory=Reach)
     nodes: list[Running] = field(default_factory=list)
     stop_requests: int = 0
 
@@ -100,7 +121,7 @@ class Cluster:
         for node in self.nodes:
             client, peer, http = node.member.ports
             say(
-                f"  {node.member.node_id}  clients {LOOPBACK}:{client}  http://{LOOPBACK}:{http}"
+                f"  {node.member.node_id}  clients {LOOPBACK}:{client}  {self.reach.scheme}://{LOOPBACK}:{http}"
                 f"  peers {LOOPBACK}:{peer}  pid {node.process.pid}"
             )
 
@@ -142,12 +163,15 @@ class Cluster:
 
     def _announce(self, leader: int) -> None:
         first, last, led = self.members[0], self.members[-1], self.members[leader]
+        cli, curl = self.reach.cli, f"curl{self.reach.curl} {self.reach.scheme}"
         say("")
         say("Any node takes any command. In another terminal, try:")
-        say(f"  redis-cli -p {first.client_port} set greeting hello")
-        say(f"  redis-cli -p {last.client_port} get greeting")
-        say(f"  raftkv cli -p {first.client_port}          a prompt with completion; RAFT.STATUS shows the replica")
-        say(f"  curl http://{LOOPBACK}:{first.http_port}/ready   also /health and /metrics")
+        say(f"  redis-cli{cli} -p {first.client_port} set greeting hello")
+        say(f"  redis-cli{cli} -p {last.client_port} get greeting")
+        say(
+            f"  raftkv cli{cli} -p {first.client_port}          a prompt with completion; RAFT.STATUS shows the replica"
+        )
+        say(f"  {curl}://{LOOPBACK}:{first.http_port}/ready   also /health and /metrics")
         say(f"  kill -9 $(cat {led.pid_file})   the leader; what was acknowledged stays")
         say("Ctrl-C here stops all nodes; their data stays.")
         say("")

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Self
 
+from raftkv.cli import tls
 from raftkv.client import RaftKV
 from raftkv.clock import SystemClock
 from raftkv.errors import RaftKVError
@@ -93,6 +94,7 @@ class Sender:
     def __init__(self, address: str, user: str, password: str) -> None:
         self._address = address
         self._access: dict[str, Any] = {"password": password, "username": user or None} if password else {}
+        self._access |= tls.arguments()
         self._clients: dict[int, RaftKV[bytes]] = {}
         self._thread = ThreadPoolExecutor(1)
         self._sending: Future[None] | None = None

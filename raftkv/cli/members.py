@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from raftkv.cli import tables
+from raftkv.cli import tables, tls
 from raftkv.client import RaftKV
 from raftkv.client.words import report
 from raftkv.config import PEER_PORT_OFFSET
@@ -70,7 +70,7 @@ class Admin:
         """``address`` of any node; ``timeout_s`` bounds each request with all its repetitions."""
         self._client = RaftKV(
             [address], deadline_s=timeout_s, attempt_timeout_s=min(ATTEMPT_S, timeout_s), username=user or None,
-            password=password or None, max_connections=2,
+            password=password or None, max_connections=2, **tls.arguments(),
         )  # fmt: skip
 
     def close(self) -> None:

@@ -11,13 +11,16 @@ import secrets
 import select
 import socket
 import time
+from contextlib import suppress
 from dataclasses import dataclass, field
+from ssl import SSLWantReadError, SSLWantWriteError
 from typing import Final
 
 import hiredis
 
 from raftkv.cli.resp import encode
 from raftkv.saved_text import Utf8Stream
+from raftkv.tls.mistakes import explain
 
 CHUNK: Final = 256 * 1024
 """Bytes read from the input at a time; more is read only when this was sent, so that the server sets the pace."""
@@ -61,9 +64,11 @@ class _Pump:
         if self.source in readable:
             self._take_input()
         if writable:
-            self.pending = self.pending[self.sock.send(self.pending) :]
+            with suppress(SSLWantWriteError):
+                self.pending = self.pending[self.sock.send(self.pending) :]
         if self.sock in readable:
-            self._take_replies()
+            with suppress(SSLWantReadError):  # half a record
+                self._take_replies()
         return bool(readable or writable)
 
     def _take_input(self) -> None:
@@ -92,14 +97,14 @@ class _Pump:
                     self.outcome.first_errors.append(str(reply))
 
 
-def pump(connection: int, source: int, *, timeout_s: float) -> Outcome:
+def pump(connection: socket.socket, source: int, *, timeout_s: float) -> Outcome:
     """Send everything from the file descriptor ``source``, RESP or inline commands, and count the replies.
 
-    ``connection`` is a connected, authenticated socket's file descriptor (duplicated here). Gives up when nothing
+    ``connection`` is a connected, authenticated socket, which is closed here. Gives up when nothing
     moved for ``timeout_s``; the outcome then says so.
     """
     outcome = Outcome()
-    with socket.socket(fileno=os.dup(connection)) as sock:
+    with connection as sock:
         sock.setblocking(False)
         marker = secrets.token_hex(20).encode()
         pump = _Pump(sock, source, marker, outcome)
@@ -113,5 +118,5 @@ def pump(connection: int, source: int, *, timeout_s: float) -> Outcome:
                     outcome.problem = f"no reply for {timeout_s:g} s"
                     break
         except (OSError, UnicodeError, hiredis.ProtocolError) as error:
-            outcome.problem = str(error)
+            outcome.problem = explain(error)
     return outcome

@@ -13,6 +13,7 @@ import typer
 
 from raftkv.cli.connection import Connection
 from raftkv.cli.options import Host, Password, Port, User
+from raftkv.cli.tls_options import connects
 from raftkv.errors import RaftKVError
 
 app = typer.Typer(help="Add, remove and list the users of a cluster, and change their passwords.", no_args_is_help=True)
@@ -99,6 +100,7 @@ def _new_password(connection: Connection, *, generate: bool) -> bytes:
 
 
 @app.command("add")
+@connects
 def _add(
     name: Name,
     role: Annotated[str, typer.Option("--role", help="admin, readwrite or readonly.")] = "readwrite",
@@ -117,6 +119,7 @@ def _add(
 
 
 @app.command("del")
+@connects
 def _del(name: Name, port: Port = 7379, host: Host = "127.0.0.1", password: Password = "", user: User = "") -> None:
     """Remove a user. The user's connections end, at all nodes."""
     with _asking(host, port, user, password) as connection:
@@ -125,6 +128,7 @@ def _del(name: Name, port: Port = 7379, host: Host = "127.0.0.1", password: Pass
 
 
 @app.command("passwd")
+@connects
 def _passwd(
     name: Name,
     generate: Generate = False,
@@ -140,6 +144,7 @@ def _passwd(
 
 
 @app.command("ls")
+@connects
 def _ls(
     port: Port = 7379,
     host: Host = "127.0.0.1",

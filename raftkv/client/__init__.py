@@ -7,7 +7,14 @@ with RaftKV(["127.0.0.1:7379"], decode_responses=True) as client:
 from raftkv.client.asyncio_client import AsyncPipeline, AsyncRaftKV, AsyncTransaction
 from raftkv.client.blocking import Pipeline, RaftKV, Transaction
 from raftkv.client.changes import AsyncChanges, Changes
-from raftkv.client.errors import ClosedError, ConnectionLostError, ResponseError, SessionExpiredError, WatchError
+from raftkv.client.errors import (
+    ClosedError,
+    ConnectionLostError,
+    ResponseError,
+    SessionExpiredError,
+    TlsError,
+    WatchError,
+)
 from raftkv.client.following import Change
 
 __all__ = [
@@ -23,6 +30,7 @@ __all__ = [
     "RaftKV",
     "ResponseError",
     "SessionExpiredError",
+    "TlsError",
     "Transaction",
     "WatchError",
 ]

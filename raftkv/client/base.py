@@ -6,15 +6,16 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import SystemRandom
-from typing import Any, TypedDict
+from typing import Any
 
 from raftkv.client.kinds import kind_of, patience_s
 from raftkv.client.policy import Kind, Options, Policy, Request
+from raftkv.client.tls import TlsArguments
 from raftkv.client.words import Shape, Word, shaped, to_words
 from raftkv.errors import RaftKVError
 
 
-class ClientOptions(TypedDict, total=False):
+class ClientOptions(TlsArguments, total=False):
     """The keyword arguments of a client; what they mean is said at :class:`raftkv.client.policy.Options`."""
 
     deadline_s: float

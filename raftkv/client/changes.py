@@ -40,7 +40,7 @@ class Changes(Following[T]):
         try:
             if self._connection is None:
                 payload = self._begin()
-                self._connection = sockets.Connection(self._address, until)
+                self._connection = sockets.Connection(self._address, until, self._policy.tls.current())
             self._hear(self._connection.listen(payload, until))
         except RaftKVError as error:
             time.sleep(self._lost(error))
@@ -74,7 +74,7 @@ class AsyncChanges(Following[T]):
         try:
             if self._connection is None:
                 payload = self._begin()
-                self._connection = await streams.Connection.open(self._address, until)
+                self._connection = await streams.Connection.open(self._address, until, self._policy.tls.current())
             self._hear(await self._connection.listen(payload, until))
         except RaftKVError as error:
             await asyncio.sleep(self._lost(error))

@@ -34,10 +34,24 @@ class NoAnswerError(ConnectionLostError):
     """A node was silent for too long."""
 
 
+class TlsError(ConnectionLostError):
+    """A node and this client do not agree on TLS, or one does not accept the other's certificate."""
+
+    code = "TLS"
+
+
 class ClosedError(RaftKVError):
     """The client was used after ``close()``."""
 
     code = "CLOSED"
 
 
-__all__ = ["ClosedError", "ConnectionLostError", "NoAnswerError", "ResponseError", "SessionExpiredError", "WatchError"]
+__all__ = [
+    "ClosedError",
+    "ConnectionLostError",
+    "NoAnswerError",
+    "ResponseError",
+    "SessionExpiredError",
+    "TlsError",
+    "WatchError",
+]

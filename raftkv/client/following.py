@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic
 
 from raftkv.client.commands import T
-from raftkv.client.errors import ClosedError, ConnectionLostError, ResponseError
+from raftkv.client.errors import ClosedError, ConnectionLostError, ResponseError, TlsError
 from raftkv.client.policy import Budget, Policy
+from raftkv.client.tls import check_let_in
 from raftkv.client.words import Word, shaped, to_bytes
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.protocol.encoder import encode_command
@@ -99,6 +100,7 @@ class Following(Generic[T]):
                     self._budget = None
                 self._arrived.extend((index, row) for row in content)
             elif len(self._greeting) < self._policy.hello()[1]:
+                check_let_in(self._address, [one])
                 self._greeting.append(one)
             else:
                 self._policy.greeted(self._address, self._greeting)
@@ -115,10 +117,12 @@ class Following(Generic[T]):
             self._budget = None  # that attempt had succeeded
         self._watches = False
         budget = self._budget = self._budget or Budget(self._policy)
+        if isinstance(error, TlsError):
+            self._policy.nodes.failed(self._address)
         if error.code == _TOO_OLD:
             self._too_old[self._address] = error
         passes = isinstance(error, ConnectionLostError | NodeStoppedError) or error.code in _ELSEWHERE
-        if not passes or len(self._too_old) >= len(self._policy.nodes):
+        if not passes or budget.is_hopeless(self._address, error) or len(self._too_old) >= len(self._policy.nodes):
             self._failure = error
         elif budget.left_s() <= 0:
             late = NoLeaderError(f"no node told of changes within {self._policy.options.deadline_s:g} s: {error}")

@@ -27,8 +27,9 @@ from enum import Enum
 from random import Random
 from typing import Any, Final, TypeAlias
 
-from raftkv.client.errors import ConnectionLostError, NoAnswerError, SessionExpiredError, WatchError
+from raftkv.client.errors import ConnectionLostError, NoAnswerError, SessionExpiredError, TlsError, WatchError
 from raftkv.client.nodes import STATUS, Nodes
+from raftkv.client.tls import Contexts, TlsOptions
 from raftkv.errors import AuthError, NodeStoppedError, NoLeaderError, PartialError, RaftKVError, UnknownOutcomeError
 from raftkv.protocol.decoder import ResponseError
 from raftkv.protocol.encoder import encode_commands
@@ -182,7 +183,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class Options(TlsOptions):
     """What a client is told at construction. Times in seconds."""
 
     nodes: tuple[str, ...]
@@ -229,12 +230,19 @@ class Budget:
     def renew(self) -> None:
         """It went well: what fails from now on fails for the first time."""
         self.failures = 0
+        self._without_tls: set[str] = set()
         self._hops_left = len(self._policy.nodes) + 1
 
     def hop(self) -> bool:
         """Whether to try at once: once at each node, and once more where the leader turned out to be."""
         self._hops_left -= 1
         return self._hops_left >= 0
+
+    def is_hopeless(self, address: str, error: RaftKVError) -> bool:
+        """Whether TLS has now failed with every node: waiting mends no certificate."""
+        if isinstance(error, TlsError):
+            self._without_tls.add(address)
+        return isinstance(error, TlsError) and len(self._without_tls) >= len(self._policy.nodes)
 
     def left_s(self) -> float:
         return self.until - self._policy.monotonic()
@@ -254,6 +262,7 @@ class Policy:
 
     def __init__(self, options: Options, monotonic: Callable[[], float], rng: Random) -> None:
         self.options = options
+        self.tls = Contexts(options)
         self.monotonic = monotonic
         self.rng = rng
         self.nodes = Nodes(options.nodes, monotonic)
@@ -383,7 +392,7 @@ class Policy:
         if outcome.error is None:
             return
         budget.last_error = outcome.error
-        if isinstance(outcome.error, AuthError | ResponseError):
+        if isinstance(outcome.error, AuthError | ResponseError) or budget.is_hopeless(address, outcome.error):
             for request in chunk:
                 if not request.done:
                     _not_let_in(request, outcome.error)

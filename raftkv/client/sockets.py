@@ -8,14 +8,17 @@ import socket
 import threading
 import time
 from dataclasses import replace
+from ssl import SSLContext
 from typing import Any, Final
 
-from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError
+from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError, TlsError
 from raftkv.client.policy import Exchange, Outcome, Policy
 from raftkv.client.pool import Slots, Turn
+from raftkv.client.tls import check_let_in
 from raftkv.errors import BusyError, NoLeaderError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.replies import Push
+from raftkv.tls.mistakes import explain, is_mistake
 
 READ_BYTES: Final = 256 * 1024
 
@@ -37,6 +40,8 @@ def lost(address: str, error: Exception) -> ConnectionLostError:
     """What went wrong with a connection, in our terms."""
     if isinstance(error, TimeoutError):
         return NoAnswerError(f"{address}: no answer in time")
+    if is_mistake(error):
+        return TlsError(f"{address}: {explain(error)}")
     return ConnectionLostError(f"{address}: {error}")
 
 
@@ -50,10 +55,15 @@ def counted(replies: list[Any], count: int, address: str) -> Outcome:
 class Connection:
     """One socket to one node. Any failure leaves it useless: a late reply would answer the wrong question."""
 
-    def __init__(self, address: str, until: float) -> None:
+    def __init__(self, address: str, until: float, tls: SSLContext | None = None) -> None:
         try:
             self._socket = socket.create_connection(split_address(address), max(0.001, until - time.monotonic()))
+            if tls is not None:
+                self._socket.settimeout(max(0.001, until - time.monotonic()))
+                self._socket = tls.wrap_socket(self._socket, server_hostname=split_address(address)[0])
         except (OSError, UnicodeError) as error:
+            if is_mistake(error):
+                raise lost(address, error) from error
             raise ConnectionLostError(f"cannot connect to {address}: {error}") from error
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._parser = ReplyParser()
@@ -180,8 +190,9 @@ class Pool:
     def _open(self, address: str, until: float) -> Connection:
         connection: Connection | None = None
         try:
-            connection = Connection(address, until)
+            connection = Connection(address, until, self._policy.tls.current())
             greeting = connection.exchange(*self._policy.hello(), until)
+            check_let_in(address, greeting.replies)
             if greeting.error is not None:
                 raise greeting.error
             if not self._policy.greeted(address, greeting.replies):

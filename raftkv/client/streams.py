@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import replace
+from ssl import SSLContext
 from typing import Any
 
 from raftkv.client.errors import ClosedError, ConnectionLostError
 from raftkv.client.policy import Exchange, Outcome, Policy
 from raftkv.client.pool import Slots, Turn
 from raftkv.client.sockets import READ_BYTES, counted, excused, lost, split_address
+from raftkv.client.tls import check_let_in
 from raftkv.errors import BusyError, NoLeaderError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.replies import Push
+from raftkv.tls.mistakes import is_mistake
 
 
 class Connection:
@@ -22,17 +25,20 @@ class Connection:
     def __init__(self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
+        self._plain = writer.get_extra_info("sslcontext") is None
         self._parser = ReplyParser()
         self._address = address
 
     @classmethod
-    async def open(cls, address: str, until: float) -> Connection:
+    async def open(cls, address: str, until: float, tls: SSLContext | None = None) -> Connection:
         """Connect before ``until`` (loop time). Raises ConnectionLostError."""
         host, port = split_address(address)
         try:
             async with asyncio.timeout_at(until):
-                return cls(address, *await asyncio.open_connection(host, port))
+                return cls(address, *await asyncio.open_connection(host, port, ssl=tls))
         except (OSError, UnicodeError) as error:
+            if is_mistake(error):
+                raise lost(address, error) from error
             raise ConnectionLostError(f"cannot connect to {address}: {error or 'no answer in time'}") from error
 
     async def exchange(self, payload: bytes, count: int, until: float) -> Outcome:
@@ -67,7 +73,10 @@ class Connection:
     def close(self) -> None:
         """Give up the stream."""
         with contextlib.suppress(RuntimeError):  # the loop is closed, and the socket with it
-            self._writer.close()
+            if self._plain:
+                self._writer.close()
+            else:  # TLS would wait for the node to answer, and the loop may end before
+                self._writer.transport.abort()
 
 
 class Pool:
@@ -152,8 +161,9 @@ class Pool:
     async def _open(self, address: str, until: float) -> Connection:
         connection: Connection | None = None
         try:
-            connection = await Connection.open(address, until)
+            connection = await Connection.open(address, until, self._policy.tls.current())
             greeting = await connection.exchange(*self._policy.hello(), until)
+            check_let_in(address, greeting.replies)
             if greeting.error is not None:
                 raise greeting.error
             if not self._policy.greeted(address, greeting.replies):

@@ -17,6 +17,7 @@ HEARTBEATS_PER_ELECTION: Final = 3
 def conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
     """For each rule that is broken: (the settings' names, what is wrong and the remedy)."""
     yield from _address_conflicts(settings)
+    yield from _tls_conflicts(settings)
     listens = {name: split_address(getattr(settings, name)) for name in ("listen", "peer_listen", "http_listen")}
     missing = [name for name in ("requirepass", "peer_secret") if not getattr(settings, name)]
     if settings.admin_password:
@@ -72,6 +73,33 @@ def conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
                 f"archive_dir ({settings.archive_dir}) is where the node keeps its own files; give a directory of its own, best "
                 "on another disk"
             ),
+        )
+
+
+def _tls_conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
+    def is_on(name: str) -> bool:
+        return getattr(settings, name) not in (None, "no", "off")
+
+    for name, *one_of in (
+        ("tls_cert_file", "tls_key_file"),
+        ("tls_key_file", "tls_cert_file"),
+        ("tls_peer_cert_file", "tls_peer_key_file"),
+        ("tls_peer_key_file", "tls_peer_cert_file"),
+        ("tls_clients", "tls_cert_file"),
+        ("tls_http", "tls_cert_file"),
+        ("tls_peers", "tls_cert_file", "tls_peer_cert_file"),
+        ("tls_peers", "tls_ca_cert_file", "tls_peer_ca_cert_file"),
+        ("tls_auth_clients", "tls_clients"),
+        ("tls_auth_clients", "tls_ca_cert_file"),
+        ("tls_auth_clients_user", "tls_auth_clients"),
+    ):
+        if is_on(name) and not any(map(is_on, one_of)):
+            remedy = "" if name.endswith(("_file", "_user")) else f"; set that, or {name} = no"
+            yield (name, *one_of), f"{name} needs {' or '.join(one_of)}{remedy}"
+    if settings.tls_auth_clients == "yes" and settings.tls_clients != "yes":
+        yield (
+            ("tls_auth_clients", "tls_clients"),
+            "tls_auth_clients = yes needs tls_clients = yes, or a client without a certificate could come without TLS",
         )
 
 

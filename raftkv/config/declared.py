@@ -19,6 +19,7 @@ from raftkv.config_values import (
     Choice,
     DatabaseNames,
     Databases,
+    Demand,
     Integer,
     Kind,
     Limit,
@@ -170,6 +171,39 @@ class Declared:
     peer_secret_file: Path | None = _setting(None, Location(optional=True), "File that holds peer_secret.")
     insecure: bool = _setting(
         False, YesNo(), "Allow addresses that are not loopback without a password for clients and peer_secret."
+    )
+
+    # -- TLS
+    tls_cert_file: Path | None = _setting(
+        None, Location(optional=True), "This node's certificate, then its chain. All TLS files are read again when they change."
+    )  # fmt: skip
+    tls_key_file: Path | None = _setting(None, Location(optional=True), "Its private key, not encrypted.")
+    tls_ca_cert_file: Path | None = _setting(
+        None, Location(optional=True), "Authorities whose certificates are accepted from clients and members."
+    )
+    tls_clients: str = _setting(
+        "", Demand(), "TLS for clients; optional: with and without, on the same port.", derived="yes with tls_cert_file"
+    )
+    tls_peers: str = _setting(
+        "", Demand(), "Mutual TLS between members; optional: with all that speak it, while a cluster changes over.",
+        derived="yes with tls_cert_file or tls_peer_cert_file",
+    )  # fmt: skip
+    tls_http: str = _setting("", Demand(), "TLS at http_listen.", derived="yes with tls_cert_file")
+    tls_migrate: str = _setting(
+        "", Demand(Choice(("no", "yes"))), "MIGRATE reaches its target by TLS.", derived="yes if tls_clients is"
+    )
+    tls_auth_clients: str = _setting("no", Demand(), "Whether clients must show a certificate.")
+    tls_auth_clients_user: Literal["off", "cn"] = _setting(
+        "off", Choice(("off", "cn")), "cn: a client is logged in as the user in its certificate's common name."
+    )
+    tls_peer_domain: str = _setting(
+        "nodes.raftkv.internal", Name(r"[a-z0-9-]+(\.[a-z0-9-]+)*", "a DNS name in lower case"),
+        "A member's certificate has the DNS name NODE_ID.DOMAIN, or the wildcard of this domain. Give no client such a name.",
+    )  # fmt: skip
+    tls_peer_cert_file: Path | None = _setting(None, Location(optional=True), "Replaces tls_cert_file between members.")
+    tls_peer_key_file: Path | None = _setting(None, Location(optional=True), "Its private key.")
+    tls_peer_ca_cert_file: Path | None = _setting(
+        None, Location(optional=True), "Replaces tls_ca_cert_file between members."
     )
 
     # -- Clients
@@ -408,6 +442,7 @@ class Declared:
 GROUPS: Final = {
     "Identity and addresses": "node_id",
     "Security": "requirepass",
+    "TLS": "tls_cert_file",
     "Clients": "redirect",
     "Replication": "election_timeout_ms",
     "Memory": "maxmemory",

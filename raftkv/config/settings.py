@@ -62,6 +62,11 @@ def _derive(settings: Settings) -> None:
         fill(name, join_address("127.0.0.1", port + offset))
     fill("advertise", join_address(split_address(own)[0], port) if own and is_wildcard(host) else settings.listen)
     fill("peer_advertise", own or settings.peer_listen)
+    fill("tls_clients", "yes" if settings.tls_cert_file else "no")
+    fill("tls_http", "yes" if settings.tls_cert_file else "no")
+    fill("tls_peers", "yes" if settings.tls_cert_file or settings.tls_peer_cert_file else "no")
+    fill("tls_migrate", "yes" if settings.tls_clients == "yes" else "no")
+    fill("tls_auth_clients", "no")
     if not settings.join:
         fill("peers", {settings.node_id: settings.peer_listen})
         ids = ",".join(sorted(settings.peers))

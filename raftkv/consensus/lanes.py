@@ -35,6 +35,7 @@ from raftkv.consensus.messages import (
     fragments,
     frame_bytes,
 )
+from raftkv.tls.transport import TlsTransport
 
 BUFFER_BYTES_MAX: Final = 64 * 1024 * 1024
 """Unsent bytes on one link; above it consensus messages are dropped (forwarded commands are refused).
@@ -57,7 +58,9 @@ class Outbound(asyncio.Protocol):
             raise ConnectionResetError
         self._loop = asyncio.get_running_loop()
         self._writer = writer
-        self.transport = writer.transport
+        self._tls = tls = writer.transport if isinstance(writer.transport, TlsTransport) else None
+        """Only encrypts from now on, for whichever thread is writing: below it, all is as without TLS."""
+        self.transport = writer.transport if tls is None else tls.raw
         self.ended: asyncio.Future[None] = self._loop.create_future()
         self.direct = True
         """Nothing is queued and the transport takes more: bulk needs no queue."""
@@ -102,6 +105,8 @@ class Outbound(asyncio.Protocol):
     def _write(self, pieces: Sequence[Buffer]) -> None:
         """All that the loop writes passes here."""
         with self._writing:
+            if self._tls is not None and pieces:
+                pieces = [self._tls.encrypt(b"".join(pieces))]
             if self._rest:
                 pieces, self._rest = [self._rest, *pieces], b""
             if len(pieces) == 1:
@@ -117,10 +122,14 @@ class Outbound(asyncio.Protocol):
             # A transport counts what it holds until the kernel has it, so 0 is certain on any thread.
             if self._beside is None or self._rest or self.transport.get_write_buffer_size():
                 return False
+            if self._tls is not None:
+                frame = self._tls.encrypt(frame)
             try:
                 sent = self._beside.send(frame, socket.MSG_DONTWAIT)
             except OSError:  # the kernel takes no more, or the connection has ended: the loop finds out which
-                return False
+                if self._tls is None:
+                    return False
+                sent = 0  # a record cannot be taken back
             if sent < len(frame):
                 self._rest = frame[sent:]
                 self._loop.call_soon_threadsafe(self._write_rest)

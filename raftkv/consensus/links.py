@@ -32,8 +32,11 @@ from typing import Any, Final, Protocol, cast
 from raftkv.config_values import listening_hosts, split_address
 from raftkv.consensus.lanes import Outbound
 from raftkv.consensus.messages import Application, FrameReader, Message
+from raftkv.consensus.wires import Wires
 from raftkv.errors import ProtocolError, RaftKVError
 from raftkv.replicator import Report
+from raftkv.tls.mistakes import explain, is_mistake
+from raftkv.tls.port import HANDSHAKE_BYTE
 
 MAGIC: Final = b"RAFTKV1\n"
 PROTOCOL_VERSION: Final = 3
@@ -168,6 +171,8 @@ class Links:
         """To be set before the start."""
         self.routes: dict[str, str] = {}
         """Where members are dialled instead, likewise: a way of this node only, which no status shows."""
+        self.wires = Wires()
+        """With TLS or without, likewise."""
         self._known = known
         self._members: dict[str, str] = {}
         self._secret = secret
@@ -202,7 +207,7 @@ class Links:
     # ------------------------------------------------------------ life
     async def start(self, host: str, port: int) -> None:
         """Listen and dial the members. Raises OSError when the address is taken."""
-        self._server = await asyncio.start_server(self._accept, listening_hosts(host), port, limit=READ_BYTES)
+        self._server = await asyncio.get_running_loop().create_server(self._arrive, listening_hosts(host), port)
         self.set_members(self._members)
 
     def set_members(self, members: dict[str, str]) -> None:
@@ -326,6 +331,8 @@ class Links:
             if error.refusal:
                 self.gate.refused(peer, error.refusal)
             say, text = say if error.passes else self.report.warning, error.message
+        elif is_mistake(error):
+            say, text = self.report.warning, explain(error)
         if text != last and not isinstance(error, ConnectionError):
             say("peer link refused", peer=peer, error=text)
         return text
@@ -353,7 +360,7 @@ class Links:
         address = addresses[attempt % len(addresses)]
         host, port = split_address(address)
         async with asyncio.timeout(HANDSHAKE_S):
-            reader, writer = await asyncio.open_connection(host, port)
+            reader, writer = await self.wires.dial(host, port)
             try:
                 await self._introduce(peer, purpose, address, reader, writer)
                 _tune(writer)
@@ -365,6 +372,7 @@ class Links:
     async def _introduce(
         self, peer: str, purpose: str, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
+        self._check_certificate(writer, peer)
         nonce = self._nonce()
         hello = self._hello() | {"version": PROTOCOL_VERSION, "cluster": self.me.cluster_id, "to": peer, "nonce": nonce}
         hello["purpose"] = purpose
@@ -385,6 +393,12 @@ class Links:
         await _read(reader, proven=True)
 
     # ------------------------------------------------------------ in
+    def _arrive(self) -> asyncio.Protocol:
+        return self.wires.accept(
+            lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(READ_BYTES), self._accept),
+            _pack({"error": "it requires TLS of members (tls_peers), and this node has come without"}),
+        )
+
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         if task is not None:
@@ -433,12 +447,17 @@ class Links:
 
     async def _welcome(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tuple[str, str, bool]:
         """(who, its boot id, whether it dialled only to answer us)."""
-        if await reader.readexactly(len(MAGIC)) != MAGIC:
+        magic = await reader.readexactly(len(MAGIC))
+        if magic[0] == HANDSHAKE_BYTE:
+            msg = "it came with TLS, and this node has tls_peers = no"
+            raise HandshakeError(msg)
+        if magic != MAGIC:
             msg = "not a raftkv peer (wrong magic); clients use the other port"
             raise HandshakeError(msg)
         hello = await _read(reader)
         peer, boot = str(hello.get("node")), str(hello.get("boot"))
         self._check_hello(hello, peer, boot)
+        self._check_certificate(writer, peer)
         theirs, nonce = str(hello.get("nonce", "")), self._nonce()
         proof = self._proof("acceptor", theirs, nonce)
         writer.write(_pack(self._hello() | {"nonce": nonce, "proof": proof}))
@@ -496,6 +515,10 @@ class Links:
             "peer": me.peer_address, "disk": me.disk, "configuration": self.gate.standing,
             "former": me.former, "speaks": me.speaks,
         }  # fmt: skip
+
+    def _check_certificate(self, writer: asyncio.StreamWriter, peer: str) -> None:
+        if doubt := self.wires.doubt(writer, peer):
+            raise HandshakeError(doubt)
 
     def _nonce(self) -> str:
         return f"{self._rng.getrandbits(256):064x}"

@@ -181,7 +181,8 @@ class Seat:
     """What :func:`take` and :func:`answer` have to know of a client."""
 
     __slots__ = (
-        "clear", "commands", "lane", "last_command", "last_interaction", "owner", "permit", "socket", "under_way", "waits",
+        "clear", "commands", "lane", "last_command", "last_interaction", "owner", "permit", "socket", "tls",
+        "under_way", "waits",
     )  # fmt: skip
 
     owner: Any
@@ -198,6 +199,8 @@ class Seat:
     """and when."""
     socket: int
     """File descriptor, or -1: its transport reads and writes."""
+    tls: Any
+    """None, or its :class:`raftkv.tls.transport.TlsTransport`, which decrypts what is read and sends the answers."""
     under_way: bool
     """A single command was taken, and is not answered."""
     waits: bool
@@ -207,7 +210,7 @@ class Seat:
 
     def __new__(cls, *_: Any, **__: Any) -> Self:
         seat = super().__new__(cls)
-        seat.owner = seat.lane = seat.permit = seat.last_command = None
+        seat.owner = seat.lane = seat.permit = seat.last_command = seat.tls = None
         seat.commands, seat.last_interaction, seat.socket = 0, 0.0, -1
         seat.under_way = seat.waits = False
         seat.clear = True
@@ -215,7 +218,7 @@ class Seat:
 
 
 def take(
-    events: list[tuple[int, int]], _seats: dict[int, Seat], _word_bytes_max: int, _now: float, _direct: bool
+    events: list[tuple[int, int]], seats: dict[int, Seat], _word_bytes_max: int, _now: float, _direct: bool
 ) -> tuple[list[Crowd], list[tuple[int, bytes | None]]]:
     """Read the sockets of ``events``: first the single commands that :func:`run_each` knows and whose clients have a lane;
     then all else, as it came: by socket, ``b""`` for nothing now and None for nothing ever again.
@@ -225,7 +228,8 @@ def take(
     found: list[tuple[int, bytes | None]] = []
     for socket, _ in events:
         try:
-            found.append((socket, os.read(socket, _RECEIVE_BYTES) or None))
+            data, seat = os.read(socket, _RECEIVE_BYTES) or None, seats.get(socket)
+            found.append((socket, seat.tls.decrypt(data) if data and seat and seat.tls else data))
         except (BlockingIOError, InterruptedError):
             found.append((socket, b""))
         except OSError:
@@ -243,7 +247,9 @@ def answer(seats: list[Seat], replies: list[bytes]) -> list[tuple[int, int]]:
     for place, (seat, reply) in enumerate(zip(seats, replies, strict=False)):
         seat.under_way = False
         sent = 0
-        if seat.socket >= 0 and seat.clear:
+        if seat.socket >= 0 and seat.clear and seat.tls:
+            seat.clear, sent = seat.tls.send(reply), len(reply)
+        elif seat.socket >= 0 and seat.clear:
             with suppress(OSError):
                 sent = os.write(seat.socket, reply)
         if sent < len(reply) or seat.waits:

@@ -18,7 +18,7 @@ enum {
 /* ---------------------------------------------------------------- seats */
 typedef struct {
     PyObject_HEAD
-    PyObject *owner, *lane, *permit, *last_command;
+    PyObject *owner, *lane, *permit, *last_command, *tls;
     long long commands;
     double last_interaction;
     int socket;
@@ -40,6 +40,7 @@ static int seat_traverse(Seat *seat, visitproc visit, void *arg)
     Py_VISIT(seat->owner);
     Py_VISIT(seat->lane);
     Py_VISIT(seat->permit);
+    Py_VISIT(seat->tls);
     Py_VISIT(seat->last_command);
     return 0;
 }
@@ -49,6 +50,7 @@ static int seat_clear(Seat *seat)
     Py_CLEAR(seat->owner);
     Py_CLEAR(seat->lane);
     Py_CLEAR(seat->permit);
+    Py_CLEAR(seat->tls);
     Py_CLEAR(seat->last_command);
     return 0;
 }
@@ -65,6 +67,7 @@ static PyMemberDef SEAT_MEMBERS[] = {
     {"lane", T_OBJECT, offsetof(Seat, lane), 0, NULL},
     {"permit", T_OBJECT, offsetof(Seat, permit), 0, NULL},
     {"last_command", T_OBJECT, offsetof(Seat, last_command), 0, NULL},
+    {"tls", T_OBJECT, offsetof(Seat, tls), 0, NULL},
     {"commands", T_LONGLONG, offsetof(Seat, commands), 0, NULL},
     {"last_interaction", T_DOUBLE, offsetof(Seat, last_interaction), 0, NULL},
     {"socket", T_INT, offsetof(Seat, socket), 0, NULL},
@@ -84,6 +87,37 @@ static PyTypeObject SeatType = {
     .tp_dealloc = (destructor)seat_dealloc,
     .tp_members = SEAT_MEMBERS,
 };
+
+/* ---------------------------------------------------------------- TLS */
+static PyObject *name_decrypt, *name_send;
+
+static int has_tls(const Seat *seat)
+{
+    return seat->tls && seat->tls != Py_None;
+}
+
+/* Takes the reference to `records`. */
+static PyObject *decrypted(const Seat *seat, PyObject *records)
+{
+    PyObject *plain = PyObject_CallMethodOneArg(seat->tls, name_decrypt, records);
+    Py_DECREF(records);
+    if (plain && !PyBytes_CheckExact(plain)) {
+        Py_CLEAR(plain);
+        PyErr_SetString(PyExc_TypeError, "decrypt() gives bytes");
+    }
+    return plain;
+}
+
+/* The transport takes all of it: half a record cannot be handed back as plain text. */
+static int send_encrypted(Seat *seat, PyObject *reply)
+{
+    PyObject *clear = PyObject_CallMethodOneArg(seat->tls, name_send, reply);
+    if (!clear)
+        return 0;
+    seat->clear = clear == Py_True;
+    Py_DECREF(clear);
+    return 1;
+}
 
 /* ---------------------------------------------------------------- receive */
 typedef struct {
@@ -155,13 +189,17 @@ static Crowd *way_of(Sorting *all, const Seat *seat, const char *data, Py_ssize_
 static int sort_arrival(Sorting *all, const Arrival *arrival, const char *data, double now)
 {
     PyObject *socket = PyLong_FromLong(arrival->socket), *made = NULL, *pair = NULL;
-    Seat *seat = socket ? (Seat *)PyDict_GetItemWithError(all->clients, socket) : NULL;
+    Seat *seat = socket ? (Seat *)Py_XNewRef(PyDict_GetItemWithError(all->clients, socket)) : NULL;
     const Command *command = NULL;
     Crowd *crowd = NULL;
     int sorted = 0;
-    if (seat && PyObject_TypeCheck(seat, &SeatType) && arrival->size > 0)
-        crowd = way_of(all, seat, data, arrival->size, &command);
     made = arrival->size < 0 ? Py_NewRef(Py_None) : PyBytes_FromStringAndSize(data, arrival->size);
+    if (made && seat && PyObject_TypeCheck(seat, &SeatType) && arrival->size > 0) {
+        if (has_tls(seat))
+            made = decrypted(seat, made);
+        if (made && PyBytes_GET_SIZE(made))
+            crowd = way_of(all, seat, PyBytes_AS_STRING(made), PyBytes_GET_SIZE(made), &command);
+    }
     if (made && crowd) {
         sorted = !PyList_Append(crowd->seats, (PyObject *)seat) && !PyList_Append(crowd->rows, made);
         crowd->counts[command - COMMANDS]++;
@@ -175,6 +213,7 @@ static int sort_arrival(Sorting *all, const Arrival *arrival, const char *data, 
     }
     Py_XDECREF(pair);
     Py_XDECREF(made);
+    Py_XDECREF(seat);
     Py_XDECREF(socket);
     return sorted;
 }
@@ -278,7 +317,13 @@ static PyObject *answer(PyObject *Py_UNUSED(module), PyObject *args)
             break;
         }
         seat->under_way = 0;
-        if (seat->socket >= 0 && seat->clear)
+        if (seat->socket >= 0 && seat->clear && has_tls(seat)) {
+            sent = PyBytes_GET_SIZE(reply);
+            if (!send_encrypted(seat, reply)) {
+                Py_CLEAR(left);
+                break;
+            }
+        } else if (seat->socket >= 0 && seat->clear)
             sent = send(seat->socket, PyBytes_AS_STRING(reply), PyBytes_GET_SIZE(reply), MSG_DONTWAIT | MSG_NOSIGNAL);
         if (sent == PyBytes_GET_SIZE(reply) && !seat->waits)
             continue;

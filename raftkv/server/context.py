@@ -19,6 +19,7 @@ from raftkv.server.memory import Budget
 from raftkv.server.pubsub import PubSub
 from raftkv.server.replicas import Replicas
 from raftkv.server.telemetry import Metrics, ProcessUsage, Progress, Slowlog, Statistics
+from raftkv.server.tls import NodeTls
 from raftkv.server.tracking import Tracking
 from raftkv.server.waits import Waiters
 from raftkv.server.writes import Forwarder, Partings, PeerCalls
@@ -90,6 +91,8 @@ class Node(Protocol):
     """Who has prepared for his removal."""
     eventual: EventualDatabases | None
     """None where no database is eventual, and none shall be."""
+    tls: NodeTls
+    """Its certificates, as they are now."""
     recovery: Progress
     """How far the start is, or how long it took."""
 

@@ -40,6 +40,7 @@ from raftkv.server.telemetry import (
     logs,
     read_process_usage,
 )
+from raftkv.server.tls import NodeTls
 from raftkv.server.tracking import Tracking
 from raftkv.server.waits import WAITS_MARK, Waiters, WaitingClients
 from raftkv.server.writes import (
@@ -85,6 +86,7 @@ class ServerNode:
         recovery: Progress,
         guard: Guard,
         beginning: Beginning,
+        tls: NodeTls,
     ) -> None:
         """``disk`` is the node's to close from now on; ``recovery`` is in its last phase, which ends here."""
         self.settings = settings
@@ -100,6 +102,7 @@ class ServerNode:
         self.slowlog = Slowlog(settings.slowlog_max_len, settings.slowlog_log_slower_than)
         self.account = Accounting(clock, metrics, self.slowlog)
         self.recovery = recovery
+        self.tls = tls
         self._directory = directory
         self._loop = loop = asyncio.get_running_loop()
         self._housekeeper: asyncio.TimerHandle | None = None
@@ -186,6 +189,7 @@ class ServerNode:
         machine.audit.on_digest = self._on_digest
         raft.links.on_application = self._on_application
         raft.links.routes = self.settings.peer_routes
+        raft.links.wires = self.tls.wires()
         raft.on_link += [
             self.forwarder.on_link, self.calls.on_link, self.pubsub.others.on_link, self._waiting.on_link,
         ]  # fmt: skip
@@ -201,6 +205,7 @@ class ServerNode:
         if self.eventual is not None:
             self.eventual.start()
         await http.use(make_app(self))
+        door.clients_max = lambda: self.clients_max
         door.open(lambda known: Connection(self, known))
         self._housekeep()
         self._care.watch.start()

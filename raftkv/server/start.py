@@ -31,6 +31,7 @@ from raftkv.server.disk import ANSWER_S, EXIT_DISK, Disk, is_disk_error, open_di
 from raftkv.server.http import HttpServer, make_starting_app
 from raftkv.server.node import ServerNode
 from raftkv.server.telemetry import AbandonedError, Metrics, Progress, logs, tell_progress
+from raftkv.server.tls import NodeTls
 
 if TYPE_CHECKING:
     from raftkv.server.eventual import Saved
@@ -77,7 +78,10 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
     progress, metrics, clients = Progress(clock.monotonic), Metrics(), ClientRegistry()
     guard, beginning = Guard(settings, clock, clients, metrics), begin(settings)
     guard.adopt(beginning.known.users | beginning.founders)
-    door, http = Door(settings, clients, metrics, progress, guard), HttpServer(settings.http_listen)
+    tls = NodeTls(settings, logs.get_logger("raftkv.tls"), clock.monotonic)
+    door = Door(settings, clients, metrics, progress, guard, tls.port("clients"))
+    http = HttpServer(settings.http_listen, tls.port("http"))
+    watcher = asyncio.create_task(tls.watch())
     terminal = sys.stderr if sys.stderr.isatty() else None
     teller = asyncio.create_task(tell_progress(progress, logs.get_logger("raftkv.server"), terminal))
     try:
@@ -87,13 +91,14 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
         if found is None:
             return EXIT_STOPPED
         return await _run_node(
-            ServerNode(settings, directory, clock, metrics, clients, *found, progress, guard, beginning),
+            ServerNode(settings, directory, clock, metrics, clients, *found, progress, guard, beginning, tls),
             door,
             http,
             stop,
         )
     finally:
         teller.cancel()
+        watcher.cancel()
         door.close()
         await http.stop()
 

@@ -124,7 +124,7 @@ def pump_bytes(port: int, data: bytes, tmp_path: Path):
     shell, _ = shell_on(port)
     with path.open("rb") as source:
         try:
-            return pump(shell.connect().fileno(), source.fileno(), timeout_s=5)
+            return pump(shell.connect().stream, source.fileno(), timeout_s=5)
         finally:
             shell.close()
 

@@ -31,6 +31,7 @@ MAY_IMPORT: Final[dict[str, frozenset[str]]] = {
     "raftkv.saved_text": frozenset(),
     "raftkv.steps": frozenset(),
     "raftkv.forked": frozenset(),
+    "raftkv.tls": frozenset({"errors", "saved_text"}),
     "raftkv.fast": frozenset(),
     "raftkv.protocol": frozenset({"errors", "fast", "steps"}),
     "raftkv.documents": frozenset({"errors"}),
@@ -40,7 +41,7 @@ MAY_IMPORT: Final[dict[str, frozenset[str]]] = {
     "raftkv.access": frozenset({"errors", "fast", "protocol", "commands"}),
     "raftkv.machine": frozenset({"access", "errors", "fast", "protocol", "store", "commands"}),
     "raftkv.eventual": frozenset({"errors", "fast", "protocol", "store", "commands", "machine"}),
-    "raftkv.consensus": frozenset({"errors", "clock", "forked", "config_values", "replicator"}),
+    "raftkv.consensus": frozenset({"errors", "clock", "forked", "config_values", "replicator", "tls"}),
     "raftkv.server": frozenset(
         {
             "errors",
@@ -59,12 +60,13 @@ MAY_IMPORT: Final[dict[str, frozenset[str]]] = {
             "forked",
             "access",
             "saved_text",
+            "tls",
         }
     ),
     "raftkv.offline": frozenset(
         {"errors", "config", "config_values", "protocol", "store", "commands", "machine", "eventual", "consensus"}
     ),
-    "raftkv.client": frozenset({"errors", "protocol"}),
+    "raftkv.client": frozenset({"errors", "protocol", "tls"}),
     "raftkv.cli": frozenset(
         {
             "errors",
@@ -78,6 +80,7 @@ MAY_IMPORT: Final[dict[str, frozenset[str]]] = {
             "server",
             "client",
             "access",
+            "tls",
             "offline",
         }
     ),
@@ -87,6 +90,7 @@ MAY_IMPORT: Final[dict[str, frozenset[str]]] = {
 
 SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
     "telemetry": frozenset(),
+    "tls": frozenset(),
     "analytics": frozenset(),
     "clients": frozenset({"telemetry", "analytics"}),
     "writes": frozenset({"telemetry", "clients"}),
@@ -106,6 +110,7 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
             "memory",
             "analytics",
             "feed",
+            "tls",
             "tracking",
             "telemetry",
             "clients",
@@ -118,7 +123,9 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
         }
     ),
     "commands": frozenset({"access", "telemetry", "clients", "disk", "eventual", "pubsub", "context", "analytics"}),
-    "connections": frozenset({"access", "telemetry", "clients", "writes", "waits", "reads", "context", "commands"}),
+    "connections": frozenset(
+        {"access", "telemetry", "clients", "writes", "waits", "reads", "context", "commands", "tls"}
+    ),
     "http": frozenset({"telemetry", "disk", "context", "commands"}),
     "replica": frozenset({"access", "telemetry", "disk", "pubsub", "writes", "memory", "analytics"}),
     "node": frozenset(
@@ -140,10 +147,11 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
             "connections",
             "http",
             "replica",
+            "tls",
             "access",
         }
     ),
-    "start": frozenset({"access", "telemetry", "clients", "disk", "eventual", "connections", "http", "node"}),
+    "start": frozenset({"access", "telemetry", "clients", "disk", "eventual", "connections", "http", "node", "tls"}),
 }
 """Room of the server, from the ground up, to the rooms that it may enter."""
 WITHOUT_A_FACE: Final = frozenset({"commands"})
@@ -151,7 +159,16 @@ WITHOUT_A_FACE: Final = frozenset({"commands"})
 
 ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
     "pysyncobj": ("raftkv.consensus", "chaos.sim.stock", "tests"),
-    "asyncio": ("raftkv.server", "raftkv.client", "raftkv.cli", "raftkv.consensus", "chaos", "tests", "examples"),
+    "asyncio": (
+        "raftkv.server",
+        "raftkv.client",
+        "raftkv.cli",
+        "raftkv.tls",
+        "raftkv.consensus",
+        "chaos",
+        "tests",
+        "examples",
+    ),
     "uvloop": ("raftkv.server", "raftkv.client", "raftkv.cli", "chaos", "tests"),
     "aiohttp": ("raftkv.server", "raftkv.cli", "chaos", "tests"),
     "prometheus_client": ("raftkv.server", "tests"),

@@ -68,6 +68,7 @@ def node():
         memory=Budget(Settings(), StateMachine(), dict, 1 << 30, Random(1)),
         clients=ClientRegistry(), metrics=Metrics(), disk=DiskState(), started=clock.monotonic(),
         recovery=recovery, archiver=None, eventual=None,
+        tls=SimpleNamespace(expiry={}, trouble="", refusals={}),
     )  # fmt: skip
 
 

@@ -7,12 +7,15 @@ import os
 import socket
 import threading
 import time
+from unittest import mock
 
 import pytest
 import uvloop
 
 from raftkv.consensus.lanes import Outbound
 from raftkv.consensus.messages import FRAGMENT_BYTES, AppendEntries, AppendReply, FrameReader, Heartbeat
+from raftkv.tls.authority import Authority
+from tests.certified import node_tls
 
 LOOPS = pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 BULK = 400
@@ -22,7 +25,8 @@ BULK = 400
 class Far:
     """The other end: reads in small pieces, with rests, so that the connection fills up again and again."""
 
-    def __init__(self, *, reads: bool = True):
+    def __init__(self, *, reads: bool = True, tls=None):
+        self.tls = tls
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.port = self.listener.getsockname()[1]
         self.reads = reads
@@ -32,6 +36,8 @@ class Far:
 
     def _run(self):
         self.connection, _ = self.listener.accept()
+        if self.tls:
+            self.connection = self.tls.context("peers").wrap_socket(self.connection, server_side=True)
         if not self.reads:
             return
         frames, pieces = FrameReader(), 0
@@ -49,6 +55,8 @@ class Far:
 
 
 async def dial(far):
+    if far.tls:
+        return Outbound(*await far.tls.wires().dial("127.0.0.1", far.port))
     return Outbound(*await asyncio.open_connection("127.0.0.1", far.port))
 
 
@@ -57,8 +65,9 @@ def reply(number):
 
 
 @LOOPS
-def test_frames_of_two_threads_arrive_whole_and_each_threads_in_order(new_loop):
-    far, left, stop = Far(), [], threading.Event()
+@pytest.mark.parametrize("tls", [False, True])
+def test_frames_of_two_threads_arrive_whole_and_each_threads_in_order(new_loop, tls, tmp_path):
+    far, left, stop = Far(tls=node_tls(Authority(tmp_path)) if tls else None), [], threading.Event()
 
     def beside(link):
         number = 0
@@ -146,3 +155,22 @@ def test_the_loop_writes_the_rest_of_a_frame_of_which_the_kernel_took_a_part(new
     assert far.ended.wait(20)
     far.close()
     assert far.messages == [Heartbeat(1, 1, 0), reply(1), Heartbeat(1, 2, 0), reply(3)]
+
+
+@LOOPS
+def test_a_record_that_the_kernel_refuses_is_sent_by_the_loop(new_loop, tmp_path):
+    far = Far(tls=node_tls(Authority(tmp_path)))
+
+    async def run():
+        link = await dial(far)
+        with mock.patch.object(link, "_beside", mock.Mock(send=mock.Mock(side_effect=BlockingIOError))):
+            assert link.send_beside(reply(1))
+            assert not link.send_beside(reply(2))
+        link.send(reply(2))
+        link.close()
+        await link.ended
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(run())
+    far.close()
+    assert far.messages == [reply(1), reply(2)]

@@ -160,6 +160,20 @@ tests:
           - {labels: '{alertname="RaftkvMemoryFull", job="store"}', value: 1}
           - {labels: '{alertname="RaftkvMemoryFillsUp", job="store"}', value: 1}
 
+  - name: the certificate of n1 has a week left, and its successor came with the wrong key
+    interval: 1m
+    input_series:
+      - {series: 'raftkv_tls_expiry_timestamp_seconds{job="raftkv", instance="n1", setting="tls_cert_file"}', values: 604800x10}
+      - {series: 'raftkv_tls_expiry_timestamp_seconds{job="raftkv", instance="n2", setting="tls_cert_file"}', values: 7776000x10}
+      - {series: 'raftkv_tls_files_refused{job="raftkv", instance="n1"}', values: 1x10}
+      - {series: 'raftkv_tls_files_refused{job="raftkv", instance="n2"}', values: 0x7 1x2}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="RaftkvCertificateExpires", instance="n1"}', value: 1}
+          - {labels: '{alertname="RaftkvCertificateRefused", instance="n1"}', value: 1}
+
   - name: n1 is cut off from n2, whose clock is far ahead
     interval: 15s
     input_series:

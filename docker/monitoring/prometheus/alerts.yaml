@@ -140,6 +140,23 @@ groups:
           summary: "The data of {{ $labels.instance }} of {{ $labels.job }} is above memory_warning_threshold"
           remedy: "Writes are refused at maxmemory when no key may be evicted. Delete keys, or raise maxmemory."
 
+  - name: raftkv-tls
+    rules:
+      - alert: RaftkvCertificateExpires
+        expr: raftkv_tls_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate in {{ $labels.setting }} of {{ $labels.instance }} of {{ $labels.job }} has {{ $value | humanizeDuration }} left"
+          remedy: "Replace the file; the node reads it by itself. With certificates that live for days only, lower this limit."
+
+      - alert: RaftkvCertificateRefused
+        expr: raftkv_tls_files_refused == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot use its changed TLS files, and would not start with them"
+          remedy: "Its log says which file is wrong, and how. Until that is mended, the old certificate serves."
+
   - name: raftkv-eventual
     rules:
       - alert: RaftkvEventualBehind

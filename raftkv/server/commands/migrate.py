@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field
+from ssl import SSLContext
 from typing import Any, Final
 
 from raftkv.commands.args import parse_int, syntax_error
@@ -20,6 +21,7 @@ from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.clients import GroupTicket, completed
 from raftkv.server.context import ServerContext
+from raftkv.tls.mistakes import explain, is_mistake
 
 PIECE_BYTES: Final = 64 * 1024
 """The timeout holds for each piece, not for all."""
@@ -91,7 +93,8 @@ async def migrate(context: ServerContext, argv: Argv) -> Reply:
     ]
     if not restores:
         return "NOKEY"
-    replies = await _hand_over(argv[1], argv[2], timeout_ms / 1000 if timeout_ms > 0 else 1, greeting, restores)
+    tls = context.node.tls.context("migrate") if context.node.settings.tls_migrate == "yes" else None
+    replies = await _hand_over(argv[1], argv[2], tls, timeout_ms / 1000 if timeout_ms > 0 else 1, greeting, restores)
     moved = [words[1] for words, reply in zip(restores, replies, strict=True) if reply == b"OK"]
     if moved and not options.copy:
         await _remove(context, moved, since)
@@ -124,12 +127,14 @@ async def _order(context: ServerContext, kind: int, commands: list[Argv], watche
 
 
 async def _hand_over(
-    host: bytes, port: bytes, timeout_s: float, greeting: list[Argv], restores: list[Argv]
+    host: bytes, port: bytes, tls: SSLContext | None, timeout_s: float, greeting: list[Argv], restores: list[Argv]
 ) -> list[Any]:
     number = parse_int(port, "the port must be a number from 1 to 65535", low=1, high=65535)
     try:
-        reader, writer = await asyncio.wait_for(asyncio.open_connection(host.decode(), number), timeout_s)
-    except (OSError, ValueError):
+        reader, writer = await asyncio.wait_for(asyncio.open_connection(host.decode(), number, ssl=tls), timeout_s)
+    except (OSError, ValueError) as error:
+        if is_mistake(error):
+            raise TargetError(f"no TLS with the target (see tls_migrate): {explain(error)}") from None
         raise TargetError("error or timeout connecting to the client") from None
     try:
         _check(await _converse(reader, writer, greeting, timeout_s))  # first: else keys go to another database

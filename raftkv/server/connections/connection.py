@@ -43,6 +43,7 @@ from raftkv.server.connections.sessions import (
 from raftkv.server.connections.transactions import exec_, watch
 from raftkv.server.connections.turns import PENDING, KeptTicket, PipelineTicket, Turns
 from raftkv.server.context import ServerContext
+from raftkv.server.tls import certified_user
 
 _IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QUIT", RUN})
 """Commands that are not queued inside MULTI."""
@@ -92,6 +93,7 @@ class Connection(Turns):
             buffers=self._buffers,
             is_owed=self.is_owed,
             reconsider=self._judge,
+            certified=certified_user(node.settings, transport) or "",
         )
         self.client.seat.last_interaction = now
         node.guard.welcome(self.client)

@@ -18,9 +18,14 @@ from raftkv.server.access import Guard
 from raftkv.server.clients import Client, ClientRegistry
 from raftkv.server.connections.waiting import StartingNode, Waiting
 from raftkv.server.telemetry import Metrics, Progress
+from raftkv.tls.mistakes import PLAIN_CODE
+from raftkv.tls.port import TlsPort
 
 WAITING_MAX: Final = 1024
 """Clients that may be connected while the node recovers; one more is turned away, as at maxclients."""
+TURNED_AWAY_MAX: Final = 16
+"""Handshakes beyond the limit of clients, after which these can be told so."""
+WITHOUT_TLS: Final = f"-{PLAIN_CODE} this port requires TLS: connect with --tls, ssl=True or rediss://\r\n".encode()
 
 
 def limits_of(settings: Settings) -> Limits:
@@ -36,12 +41,21 @@ class Door:
     """The listening socket, and who is behind it."""
 
     def __init__(
-        self, settings: Settings, clients: ClientRegistry, metrics: Metrics, progress: Progress, guard: Guard
+        self,
+        settings: Settings,
+        clients: ClientRegistry,
+        metrics: Metrics,
+        progress: Progress,
+        guard: Guard,
+        tls: TlsPort | None = None,
     ) -> None:
         """``clients``, ``metrics`` and ``guard`` are the node's to be."""
         self.settings = settings
         self.node = StartingNode(settings, metrics, progress, guard)
         self._clients = clients
+        self._tls = tls
+        self.clients_max: Callable[[], int] = lambda: WAITING_MAX
+        """Handshakes count as clients: they must not take the descriptors that the log needs."""
         self._server: asyncio.Server | None = None
         self._serve: Callable[[Client | None], asyncio.Protocol] | None = None
         self.waiting: set[Waiting] = set()
@@ -83,6 +97,12 @@ class Door:
         self.waiting.discard(client)
 
     def _accept(self) -> asyncio.Protocol:
+        if self._tls is None:
+            return self._let_in()
+        room = self.clients_max() - self._clients.count - len(self.waiting)
+        return self._tls.accept(self._let_in, WITHOUT_TLS, max(room, 0) + TURNED_AWAY_MAX)
+
+    def _let_in(self) -> asyncio.Protocol:
         if self._serve is not None:
             return self._serve(None)
         return Waiting(self, limits_of(self.settings), self._clients.next_id)

@@ -18,6 +18,7 @@ from typing import Final
 from raftkv.fast import Seat, take
 from raftkv.server.clients import Singles
 from raftkv.server.connections.host import Fed, Host
+from raftkv.tls.transport import TlsTransport
 
 SOCKETS_MAX: Final = 256
 """Read in one turn of the loop; the others are next."""
@@ -45,6 +46,7 @@ class Inlet:
             return
         transport.pause_reading()
         seat.owner = connection
+        seat.tls = transport if isinstance(transport, TlsTransport) else None
         seat.socket = transport.get_extra_info("socket").fileno()
         self._seats[seat.socket] = seat
         if connection.reading:

@@ -26,6 +26,7 @@ from raftkv.server.commands.connection import REDIS_VERSION
 from raftkv.server.connections.outlet import address_of
 from raftkv.server.context import Node, ServerContext
 from raftkv.server.telemetry import Metrics, Progress
+from raftkv.server.tls import certified_user
 
 GREETINGS: Final = frozenset({"HELLO", "AUTH", "SELECT", "CLIENT SETNAME", "CLIENT SETINFO", "CLIENT ID", "QUIT"})
 """Commands about the connection alone."""
@@ -105,6 +106,7 @@ class Waiting(asyncio.Protocol):
         self.client = Client(
             id=self._next_id(), address=address_of(transport.get_extra_info("peername")), local_address="", created=0.0,
             close=self.transport.close, write=self.transport.write,
+            certified=certified_user(self._room.node.settings, transport) or "",
         )  # fmt: skip
         self._room.node.guard.welcome(self.client)
         self._room.entered(self)

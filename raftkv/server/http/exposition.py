@@ -105,6 +105,18 @@ def _connections() -> tuple[Metric, ...]:
     )  # fmt: skip
 
 
+def _tls() -> tuple[Metric, ...]:
+    return (
+        Metric("raftkv_tls_expiry_timestamp_seconds", "gauge",
+               "When the first certificate expires of those in use from the file that this setting names.",
+               lambda s: [((name,), end.timestamp()) for name, end in s.node.tls.expiry.items()], ("setting",)),
+        Metric("raftkv_tls_files_refused", "gauge", "1 while changed TLS files cannot be used, and the old ones serve.",
+               _one(lambda s: bool(s.node.tls.trouble))),
+        Metric("raftkv_tls_handshakes_failed_total", "counter", "Connections that came without TLS, or failed to begin it.",
+               lambda s: [((port,), count) for port, count in s.node.tls.refusals.items()], ("port",)),
+    )  # fmt: skip
+
+
 def _commands() -> tuple[Metric, ...]:
     return (
         Metric("raftkv_commands_total", "counter",
@@ -304,6 +316,7 @@ def _memory() -> tuple[Metric, ...]:
 METRICS: Final = (
     *_node(),
     *_connections(),
+    *_tls(),
     *_commands(),
     *_keyspace(),
     *_memory(),

@@ -11,6 +11,7 @@ from aiohttp import web
 from raftkv.config_values import listening_hosts, split_address
 from raftkv.errors import ConfigError
 from raftkv.server.telemetry import get_logger
+from raftkv.tls.port import TlsPort
 
 CONNECTIONS_MAX: Final = 256
 """HTTP connections open at once; a further one is closed as soon as it is accepted."""
@@ -18,6 +19,10 @@ KEEPALIVE_TIMEOUT_S: Final = 15.0
 """A connection that sends no complete request for so long is closed."""
 SHUTDOWN_TIMEOUT_S: Final = 1.0
 BACKLOG: Final = 128
+WITHOUT_TLS: Final = (
+    b"HTTP/1.0 400 Bad Request\r\nContent-Type: application/json\r\n\r\n"
+    b'{"error": "this port requires TLS: use https://"}\n'
+)
 
 log = get_logger("http")
 
@@ -39,7 +44,8 @@ def _quiet() -> logging.Logger:
 class HttpServer:
     """The ``http_listen`` address, and the application that answers there."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, tls: TlsPort | None = None) -> None:
+        self._tls = tls
         self._address = address
         self._runner: web.AppRunner | None = None
         self._server: asyncio.Server | None = None
@@ -78,6 +84,11 @@ class HttpServer:
             await before.cleanup()
 
     def _accept(self) -> asyncio.Protocol:
+        if self._tls is None or self._runner is None or self._runner.server is None:
+            return self._let_in()
+        return self._tls.accept(self._let_in, WITHOUT_TLS, CONNECTIONS_MAX - len(self._runner.server.connections))
+
+    def _let_in(self) -> asyncio.Protocol:
         server = None if self._runner is None else self._runner.server
         if server is None or len(server.connections) >= CONNECTIONS_MAX:
             return _Refusal()

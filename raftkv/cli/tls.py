@@ -1,0 +1,94 @@
+"""How the command line reaches nodes by TLS.
+
+The choice is kept in the environment, where users may put it themselves and flags only add to it. So it holds for every
+connection of a command, in its threads and child processes too, and no function in between has to pass it on.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from raftkv.config import SETTINGS, Settings
+from raftkv.config_values import YesNo
+from raftkv.errors import ConfigError
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
+PREFIX: Final = "RAFTKVCLI_"
+"""Names that begin with ``RAFTKV_`` are settings of nodes."""
+_FILES: Final = {"cacert": "ssl_ca_certs", "cert": "ssl_certfile", "key": "ssl_keyfile"}
+_NOTHING: Final = dict.fromkeys(("tls", "insecure", *_FILES), "")
+
+
+def arguments() -> dict[str, Any]:
+    """For our client, and for redis-py. Naming a file asks for TLS, too. Raises ConfigError."""
+    found = {argument: path for name, argument in _FILES.items() if (path := os.environ.get(PREFIX + name.upper()))}
+    if "ssl_keyfile" in found and "ssl_certfile" not in found:
+        raise ConfigError("--key needs --cert")
+    if _is_on("INSECURE"):
+        found["ssl_cert_reqs"] = "none"
+    return {"ssl": True, **found} if found or _is_on("TLS") else {}
+
+
+def _is_on(name: str) -> bool:
+    try:
+        return YesNo().read(os.environ.get(PREFIX + name) or "no")
+    except ValueError as error:
+        raise ConfigError(f"{PREFIX}{name}: {error}") from None
+
+
+def context() -> SSLContext | None:
+    """For a socket; None without TLS. Raises ConfigError."""
+    if not (given := arguments()):
+        return None
+    from raftkv.client.tls import Contexts, TlsOptions
+
+    return Contexts(TlsOptions(**given)).current()
+
+
+@contextmanager
+def chosen(**options: object) -> Iterator[None]:
+    """Within it these hold, by the names of their flags."""
+    with _environment({PREFIX + name.upper(): str(value) for name, value in options.items()}):
+        yield
+
+
+@contextmanager
+def to_own_nodes(settings: Settings) -> Iterator[None]:
+    """Reach nodes that this process has started on loopback, whatever names their certificate has."""
+    options: dict[str, object] = {**_NOTHING, "insecure": settings.tls_clients == "yes"}
+    if settings.tls_auth_clients == "yes":
+        options |= {"cert": settings.tls_cert_file, "key": settings.tls_key_file}
+    with chosen(**options):
+        yield
+
+
+@contextmanager
+def own_authority(directory: Path) -> Iterator[None]:
+    """Nodes that are started within it get certificates that are made in ``directory``, and are reached with them."""
+    from raftkv.tls.authority import for_this_machine
+
+    domain = SETTINGS["tls_peer_domain"].default
+    settings = for_this_machine(directory, domain) | {"tls_peer_domain": domain}
+    with (
+        _environment({SETTINGS[name].env: value for name, value in settings.items()}),
+        chosen(cacert=directory / "ca.crt", cert=directory / "client.crt", key=directory / "client.key"),
+    ):
+        yield
+
+
+@contextmanager
+def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            del os.environ[name]
+        os.environ.update(before)

@@ -1,0 +1,46 @@
+"""The TLS options of every command that connects, called as in redis-cli."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Annotated, Any, Final
+
+import typer
+
+from raftkv.cli import tls
+
+_OPTIONS: Final[dict[str, tuple[bool | str, str]]] = {
+    "tls": (False, "Connect with TLS; each of the options below says so, too."),
+    "cacert": ("", "Authorities to trust, instead of those of the system."),
+    "cert": ("", "Certificate of this client."),
+    "key": ("", "Its private key."),
+    "insecure": (False, "Do not verify the node's certificate."),
+}
+
+
+def connects(command: Callable[..., None]) -> Callable[..., None]:
+    """``command`` with these options besides its own. They hold for all connections that it makes."""
+
+    def call(**given: Any) -> None:
+        with tls.chosen(**{name: value for name in _OPTIONS if (value := given.pop(f"tls_{name}"))}):
+            tls.context()  # a file that cannot be used is told once, before anything is done
+            command(**given)
+
+    parameters = [*inspect.signature(command, eval_str=True).parameters.values(), *map(_parameter, _OPTIONS)]
+    call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # what inspect.signature reads
+    call.__annotations__ = {one.name: one.annotation for one in parameters}
+    call.__doc__ = command.__doc__
+    return call
+
+
+def _parameter(name: str) -> inspect.Parameter:
+    default, meaning = _OPTIONS[name]
+    kind: Any = type(default)
+    option = typer.Option(
+        f"--{name}", help=meaning, envvar=tls.PREFIX + name.upper(), rich_help_panel="TLS", show_default=False,
+        metavar="FILE" if kind is str else None,
+    )  # fmt: skip
+    return inspect.Parameter(
+        f"tls_{name}", inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, option]
+    )

@@ -1,0 +1,104 @@
+"""The arguments with which a client speaks TLS. They are called as in redis-py."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from ssl import CERT_NONE, CERT_OPTIONAL, CERT_REQUIRED, PROTOCOL_TLS_CLIENT, VERIFY_X509_PARTIAL_CHAIN, SSLContext
+from typing import Final, TypeAlias, TypedDict
+
+from raftkv.client.errors import ResponseError, TlsError
+from raftkv.errors import ConfigError
+from raftkv.tls.files import Pem, present, trust
+from raftkv.tls.mistakes import PLAIN_CODE
+
+File: TypeAlias = str | os.PathLike[str] | None
+_VERIFIES: Final[dict[object, bool]] = {
+    **dict.fromkeys(("required", "optional", CERT_REQUIRED, CERT_OPTIONAL), True),
+    **dict.fromkeys(("none", CERT_NONE, None), False),
+}
+
+
+class TlsArguments(TypedDict, total=False):
+    """What they mean is said at :class:`TlsOptions`."""
+
+    ssl: bool | SSLContext
+    ssl_ca_certs: File
+    ssl_ca_data: str | None
+    ssl_certfile: File
+    ssl_keyfile: File
+    ssl_password: str | None
+    ssl_cert_reqs: str | int | None
+    ssl_check_hostname: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TlsOptions:
+    """Part of :class:`raftkv.client.policy.Options`."""
+
+    ssl: bool | SSLContext = False
+    """True: TLS as the other options say. A context is used as it is."""
+    ssl_ca_certs: File = None
+    ssl_ca_data: str | None = None
+    """The authorities to trust, as a file or as PEM text. Without either, those of the system."""
+    ssl_certfile: File = None
+    ssl_keyfile: File = None
+    """Not needed if the key is in ``ssl_certfile``."""
+    ssl_password: str | None = field(default=None, repr=False)
+    """Of the key."""
+    ssl_cert_reqs: str | int | None = "required"
+    """``none``: any server is believed."""
+    ssl_check_hostname: bool = True
+
+
+def check_let_in(address: str, greeting: Sequence[object]) -> None:
+    """Raises TlsError if these first replies of a node say that it requires TLS."""
+    if greeting and isinstance(first := greeting[0], ResponseError) and first.code == PLAIN_CODE:
+        raise TlsError(f"{address}: {first.message}")
+
+
+class Contexts:
+    """Gives each new connection its context: made again when the files have changed, as renewed certificates do."""
+
+    def __init__(self, options: TlsOptions) -> None:
+        """Raises ValueError for options that do not go together, ConfigError for files that cannot be used."""
+        if options.ssl is not True and (options.ssl_ca_certs or options.ssl_ca_data or options.ssl_certfile):
+            raise ValueError("ssl: must be True where certificates are given, or they would not be used")
+        if options.ssl_keyfile and not options.ssl_certfile:
+            raise ValueError("ssl_keyfile: needs ssl_certfile")
+        if options.ssl_cert_reqs not in _VERIFIES:
+            raise ValueError(f"ssl_cert_reqs: {options.ssl_cert_reqs!r} is none of required, optional, none")
+        self._options = options
+        self._files = self._read()
+        given = options.ssl
+        self._context = given if isinstance(given, SSLContext) else self._make(*self._files) if given else None
+
+    def current(self) -> SSLContext | None:
+        """None: no TLS. While the files are half replaced, the last one that worked."""
+        with suppress(ConfigError):
+            if (files := self._read()) != self._files:
+                self._context, self._files = self._make(*files), files
+        return self._context
+
+    def _read(self) -> list[Pem | None]:
+        options = self._options
+        paths = {"CA file": options.ssl_ca_certs, "certificate": options.ssl_certfile, "key": options.ssl_keyfile}
+        return [Pem.read(name, path) if path else None for name, path in paths.items()]
+
+    def _make(self, authorities: Pem | None, chain: Pem | None, key: Pem | None) -> SSLContext:
+        options, context = self._options, SSLContext(PROTOCOL_TLS_CLIENT)
+        verifies = _VERIFIES[options.ssl_cert_reqs]
+        context.check_hostname = verifies and options.ssl_check_hostname
+        context.verify_mode = CERT_REQUIRED if verifies else CERT_NONE
+        context.verify_flags |= VERIFY_X509_PARTIAL_CHAIN
+        if authorities:
+            trust(context, authorities)
+        if options.ssl_ca_data:
+            trust(context, Pem("ssl_ca_data", options.ssl_ca_data.encode()))
+        if verifies and not (authorities or options.ssl_ca_data):
+            context.load_default_certs()
+        if chain:
+            present(context, chain, key or chain, options.ssl_password)
+        return context

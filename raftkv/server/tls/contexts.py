@@ -1,0 +1,112 @@
+"""From the files that the settings name to contexts. What could not work is refused as a whole, with ConfigError."""
+
+from __future__ import annotations
+
+import ssl
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Final, Literal, TypeAlias
+
+from raftkv.config import Settings
+from raftkv.errors import ConfigError
+from raftkv.tls.files import Pem, present, trust
+from raftkv.tls.mistakes import explain
+from raftkv.tls.names import why_no_member
+
+Use: TypeAlias = Literal["clients", "http", "peers", "dialling", "migrate"]
+Files: TypeAlias = dict[str, Pem]
+"""By their settings."""
+
+_OWN: Final = ("tls_cert_file", "tls_key_file", "tls_ca_cert_file")
+_PEER: Final = ("tls_peer_cert_file", "tls_peer_key_file", "tls_peer_ca_cert_file")
+_ASKED: Final = {"no": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "yes": ssl.CERT_REQUIRED}
+_FLIGHTS: Final = 3
+"""Of each side; no handshake needs more."""
+
+
+@dataclass(frozen=True, slots=True)
+class Contexts:
+    """All that is made of one state of the files."""
+
+    files: Files
+    of: dict[Use, ssl.SSLContext] = field(default_factory=dict)
+    expiry: dict[str, datetime] = field(default_factory=dict)
+    """By setting: when the first certificate in that file expires."""
+
+
+def read_files(settings: Settings) -> Files:
+    """As they are now."""
+    return {name: Pem.read(name, path) for name in (*_OWN, *_PEER) if (path := getattr(settings, name)) is not None}
+
+
+def make_contexts(settings: Settings, files: Files) -> Contexts:
+    """For each use that the settings ask for."""
+    made = Contexts(files)
+    made.expiry.update({name: _expiry(name, pem) for name, pem in files.items() if name.endswith("cert_file")})
+    chain, key, authorities = map(files.get, _OWN)
+    if settings.tls_clients != "no":
+        made.of["clients"] = _context(chain, key, authorities, asks=_ASKED[settings.tls_auth_clients])
+    if settings.tls_http != "no":
+        made.of["http"] = _context(chain, key, None, asks=ssl.CERT_NONE)
+    if settings.tls_migrate != "no":
+        made.of["migrate"] = _context(chain, key, authorities)
+        if authorities is None:
+            made.of["migrate"].load_default_certs()
+    if settings.tls_peers != "no":
+        chain, key, authorities = (files.get(peer) or files[own] for peer, own in zip(_PEER, _OWN, strict=True))
+        made.of["peers"] = _context(chain, key, authorities, asks=ssl.CERT_REQUIRED)
+        made.of["dialling"] = _context(chain, key, authorities)
+        made.of["dialling"].check_hostname = False  # a member is known by its id, wherever it is dialled
+        if why := _meet_itself(settings, made):
+            raise ConfigError(f"no member with {authorities.origin} would accept a node with {chain.origin}: {why}")
+    return made
+
+
+def _context(
+    chain: Pem | None, key: Pem | None, authorities: Pem | None, asks: ssl.VerifyMode | None = None
+) -> ssl.SSLContext:
+    """Of the accepting side if it is said what that ``asks`` of the other."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if asks is None else ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate can be trusted without all of its root
+    if asks is not None:
+        context.verify_mode = asks
+        context.num_tickets = 0  # a resumed session would not show its certificate again
+    if chain is not None and key is not None:
+        present(context, chain, key)
+    if authorities is not None:
+        trust(context, authorities)
+    return context
+
+
+def _expiry(name: str, pem: Pem) -> datetime:
+    from cryptography import x509
+
+    try:
+        found = x509.load_pem_x509_certificates(pem.blocks("CERTIFICATE").encode())
+    except (ValueError, x509.InvalidVersion) as error:
+        raise ConfigError(f"{pem.origin} holds a damaged certificate: {error}") from None
+    now = datetime.now(UTC)
+    if name.endswith("ca_cert_file"):  # a bundle may keep authorities whose time is over
+        found = [one for one in found if one.not_valid_after_utc > now] or found
+    elif (begin := found[0].not_valid_before_utc) > now:
+        raise ConfigError(f"{pem.origin} is not valid before {begin}; check this machine's clock")
+    if (end := found[0].not_valid_after_utc) <= now:
+        raise ConfigError(f"{pem.origin} expired at {end}; renew it, or check this machine's clock")
+    return min(one.not_valid_after_utc for one in found)
+
+
+def _meet_itself(settings: Settings, made: Contexts) -> str:
+    """Why this node would refuse itself as a member. Links last, so else that would show only when one breaks."""
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    dialler = made.of["dialling"].wrap_bio(back, there)
+    acceptor = made.of["peers"].wrap_bio(there, back, server_side=True)
+    try:
+        for side in (dialler, acceptor) * _FLIGHTS:
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    except ssl.SSLError as error:
+        return explain(error)
+    return why_no_member(acceptor.getpeercert(), settings.node_id, settings.tls_peer_domain)

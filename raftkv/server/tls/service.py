@@ -1,0 +1,117 @@
+"""TLS of one node: its ports, and files that change while it runs.
+
+Files are compared by content, so it does not matter how they are replaced: in place, by a rename, or by the symbolic
+links that Kubernetes swaps. A change counts when two looks in a row find the same. Open connections stay as they are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from datetime import datetime
+from functools import partial
+from typing import Final
+
+from raftkv.config import Settings
+from raftkv.consensus.wires import TlsWires, Wires
+from raftkv.errors import ConfigError
+from raftkv.replicator import Report
+from raftkv.server.tls.contexts import Files, Use, make_contexts, read_files
+from raftkv.tls.names import common_name
+from raftkv.tls.port import TlsPort
+
+LOOK_S: Final = 1.0
+QUIET_S: Final = 60.0
+"""A refusal at the same port for the same reason is logged once in this time."""
+
+
+def certified_user(settings: Settings, transport: asyncio.BaseTransport) -> str | None:
+    """The user whom a client's verified certificate names, if certificates are to name users."""
+    return None if settings.tls_auth_clients_user == "off" else common_name(transport.get_extra_info("peercert"))
+
+
+class NodeTls:
+    """Does nothing where the settings name no file."""
+
+    def __init__(self, settings: Settings, log: Report, monotonic: Callable[[], float]) -> None:
+        """Raises ConfigError when the files cannot be used."""
+        self._settings = settings
+        self._log = log
+        self._monotonic = monotonic
+        self._made = make_contexts(settings, read_files(settings))
+        self._seen: Files | str = self._made.files
+        """At the last look; or why they could not be read."""
+        self._ports: list[TlsPort] = []
+        self._quiet_until: dict[tuple[str, str], float] = {}
+        self.trouble = ""
+        """Why the files as they are now are not in use."""
+        self.refusals: dict[str, int] = {}
+        """By port."""
+
+    @property
+    def expiry(self) -> dict[str, datetime]:
+        """Of the certificates in use, by the setting that names their file."""
+        return self._made.expiry
+
+    def context(self, use: Use) -> ssl.SSLContext:
+        """For one new connection. The settings must ask for this use."""
+        return self._made.of[use]
+
+    # ------------------------------------------------------------ ports
+    def port(self, use: Use) -> TlsPort | None:
+        """For one more address at which ``clients``, ``http`` or ``peers`` arrive; None if they do so without TLS."""
+        mode = getattr(self._settings, f"tls_{use}")
+        if mode == "no":
+            return None
+        self.refusals.setdefault(use, 0)
+        self._ports.append(TlsPort(partial(self.context, use), partial(self._refused, use), required=mode == "yes"))
+        return self._ports[-1]
+
+    def wires(self) -> Wires:
+        """For the links between members."""
+        port = self.port("peers")
+        if port is None:
+            return Wires()
+        return TlsWires(port, partial(self.context, "dialling"), self._settings.tls_peer_domain)
+
+    def _refused(self, port: str, host: str, why: str) -> None:
+        self.refusals[port] += 1
+        now = self._monotonic()
+        if self._quiet_until.get((port, why), now) <= now:
+            self._quiet_until[port, why] = now + QUIET_S
+            self._log.warning("no TLS connection", port=port, host=host, error=why)
+
+    # ------------------------------------------------------------ files
+    async def watch(self) -> None:
+        """Follow the files until this is cancelled."""
+        try:
+            while self._made.files:
+                await asyncio.sleep(LOOK_S)
+                await self.look()
+        finally:
+            for port in self._ports:
+                port.close()
+
+    async def look(self) -> None:
+        """Once. Files that were refused are tried again each time: a certificate's time may have come."""
+        before = self._seen
+        try:
+            self._seen = await asyncio.to_thread(read_files, self._settings)  # their disk may stall
+        except ConfigError as error:
+            self._seen = error.message
+        if self._seen != before:
+            return
+        trouble = self._seen if isinstance(self._seen, str) else self._use(self._seen)
+        if trouble and trouble != self.trouble:
+            self._log.warning("changed TLS files are refused, the old ones stay in use", error=trouble)
+        self.trouble = trouble
+
+    def _use(self, files: Files) -> str:
+        if files != self._made.files:
+            try:
+                self._made = make_contexts(self._settings, files)
+            except ConfigError as error:
+                return error.message
+            self._log.info("TLS files reloaded", expires=min(self.expiry.values()).isoformat())
+        return ""
