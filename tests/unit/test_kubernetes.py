@@ -114,6 +114,20 @@ def test_values_reach_the_manifests():
     assert env["RAFTKV_PEERS"].count("=raftkv-") == 5
 
 
+@pytest.mark.parametrize(("http", "scheme"), [(True, "HTTPS"), ("no", None)])
+def test_certificates_reach_the_pods(http, scheme):
+    made = {one["kind"]: one for one in documents(render(tls={"secretName": "certs", "http": http}))}["StatefulSet"]
+    assert mistake(made) == ""
+    pod = made["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    env = {one["name"]: one.get("value") for one in container["env"]}
+    mounts = {one["mountPath"]: one["name"] for one in container["volumeMounts"]}
+    secrets = {one["name"]: one.get("secret", {}).get("secretName") for one in pod["volumes"]}
+    assert secrets[mounts[str(Path(env["RAFTKV_TLS_KEY_FILE"]).parent)]] == "certs"
+    assert env["RAFTKV_ADVERTISE"] == f"$(RAFTKV_NODE_ID).{env['RAFTKV_TLS_PEER_DOMAIN']}:7379"
+    assert [container[one]["httpGet"].get("scheme") for one in ("livenessProbe", "readinessProbe")] == [scheme] * 2
+
+
 def test_no_secret_is_no_cluster():
     with pytest.raises(Exception, match=r"set secret.password and secret.peerSecret, or secret.name"):
         render(secret={})

@@ -17,6 +17,14 @@ secret:
   password: ""
   peerSecret: ""
 
+# TLS, with a Secret that has tls.crt, tls.key and ca.crt, as cert-manager makes them: docs/tls.md.
+tls:
+  secretName: ""
+  # Each of these is "yes", "optional" or "no".
+  clients: "yes"
+  peers: "yes"
+  http: "no"
+
 # Settings of docs/configuration.md by their names: {fsync: everysec, maxclients: 500}
 settings: {}
 

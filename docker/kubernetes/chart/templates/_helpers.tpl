@@ -12,6 +12,11 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ .Release.Name }}-nodes.$(POD_NAMESPACE).svc
 {{- end }}
 
+{{- /* Not empty if probes and scrapes need TLS. YAML makes true of a yes without quotes. */ -}}
+{{- define "raftkv.https" -}}
+{{ if and .Values.tls.secretName (has (toString .Values.tls.http) (list "yes" "true")) }}yes{{ end }}
+{{- end }}
+
 {{- define "raftkv.founders" -}}
 {{- $founders := list }}
 {{- range $place := until (int .Values.founders) }}

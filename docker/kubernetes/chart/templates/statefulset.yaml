@@ -15,6 +15,9 @@ spec:
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "8379"
+        {{- if include "raftkv.https" . }}
+        prometheus.io/scheme: https
+        {{- end }}
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -76,6 +79,15 @@ spec:
             - {name: RAFTKV_DATA_DIR, value: /var/lib/raftkv/data}
             - {name: RAFTKV_REQUIREPASS_FILE, value: /etc/raftkv/password}
             - {name: RAFTKV_PEER_SECRET_FILE, value: /etc/raftkv/peer-secret}
+            {{- if .Values.tls.secretName }}
+            - {name: RAFTKV_TLS_CERT_FILE, value: /etc/raftkv-tls/tls.crt}
+            - {name: RAFTKV_TLS_KEY_FILE, value: /etc/raftkv-tls/tls.key}
+            - {name: RAFTKV_TLS_CA_CERT_FILE, value: /etc/raftkv-tls/ca.crt}
+            - {name: RAFTKV_TLS_PEER_DOMAIN, value: "{{ include "raftkv.domain" . }}"}
+            - {name: RAFTKV_TLS_CLIENTS, value: "{{ .Values.tls.clients }}"}
+            - {name: RAFTKV_TLS_PEERS, value: "{{ .Values.tls.peers }}"}
+            - {name: RAFTKV_TLS_HTTP, value: "{{ .Values.tls.http }}"}
+            {{- end }}
             {{- range $name, $value := .Values.settings }}
             - name: RAFTKV_{{ upper $name }}
               value: {{ if kindIs "float64" $value }}{{ int64 $value | quote }}{{ else }}{{ $value | toString | quote }}{{ end }}
@@ -86,12 +98,12 @@ spec:
             - {name: http, containerPort: 8379}
           # It is 200 while a node loads its data, however long; a long command may keep the answer waiting.
           livenessProbe:
-            httpGet: {path: /health, port: http}
+            httpGet: {path: /health, port: http{{ if include "raftkv.https" . }}, scheme: HTTPS{{ end }}}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /ready, port: http}
+            httpGet: {path: /ready, port: http{{ if include "raftkv.https" . }}, scheme: HTTPS{{ end }}}
             periodSeconds: 5
             timeoutSeconds: 2
             failureThreshold: 2
@@ -108,7 +120,14 @@ spec:
             - {name: data, mountPath: /var/lib/raftkv}
             - {name: secret, mountPath: /etc/raftkv, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            {{- if .Values.tls.secretName }}
+            - {name: tls, mountPath: /etc/raftkv-tls, readOnly: true}
+            {{- end }}
       volumes:
+        {{- with .Values.tls.secretName }}
+        - name: tls
+          secret: {secretName: {{ quote . }}, defaultMode: 0440}
+        {{- end }}
         - name: secret
           secret: {secretName: {{ include "raftkv.secret" . }}, defaultMode: 0440}
         - name: tmp
