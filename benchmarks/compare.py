@@ -19,7 +19,7 @@ from typing import Final
 
 from rich.console import Console
 
-from benchmarks import failover, handover, members, persistence, report, rounds, tools
+from benchmarks import costs, failover, handover, members, persistence, report, rounds, tools
 from benchmarks.goals import DEFAULT_TEST_GOALS, GOALS
 from benchmarks.run import FULL, QUICK, Run
 from benchmarks.systems import FILL_WITHIN_S, Etcd, Eventual, LoadedSystem, RaftKV, RedisAlone, resident_mib
@@ -101,6 +101,7 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "failover": failovers,
     "persistence": disk,
     "members": all_write,
+    "costs": costs.measure,
 }
 """Parts that are measured once, after the rounds."""
 PARTS: Final = (*rounds.CASES, *SINGLE)
@@ -169,6 +170,8 @@ def main() -> int:
     finally:
         shutil.rmtree(directory, ignore_errors=True)
     report.show(run.results, console)
+    if "costs" in arguments.only:
+        console.print(costs.table(run.results))
     for path in report.save(run.results):
         console.print(f"written: {path}", soft_wrap=True)
     console.print(f"took {time.monotonic() - began:.0f} s")

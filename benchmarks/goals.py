@@ -39,6 +39,16 @@ class Goal:
 
 ETCD_PUTS: Final = ("etcd/put 50x1", "etcd/put 200x1", "etcd/put 1000x1")
 
+COST_GOALS: Final = tuple(
+    Goal(
+        f"cost of {feature}, {case} : that in Redis", f"raftkv/{feature} {case}, on : off",
+        (f"redis/{feature} {case}, on : off",), 1.0, at_most=True,
+    )
+    for feature in ("TLS", "ACL", "eviction")
+    for case in ("SET 50x1", "SET 50x16", "GET 50x1", "GET 50x16")
+)  # fmt: skip
+"""Switching it on multiplies the processor time of a command by no more than it does in Redis (``benchmarks.costs``)."""
+
 GOALS: Final = (
     Goal("SET 50x16 : plain Redis", "raftkv/set 50x16", ("redis/set 50x16",), 0.5),
     Goal("SET 50x100 : plain Redis", "raftkv/set 50x100", ("redis/set 50x100",), 0.5),
@@ -113,6 +123,7 @@ GOALS: Final = (
         at_most=True,
     ),
     Goal("leader killed: raftkv : etcd", "raftkv/failover s", ("etcd/failover s",), 1.0, at_most=True),
+    *COST_GOALS,
 )
 
 DEFAULT_TEST_GOALS: Final = tuple(

@@ -267,6 +267,7 @@ class RaftKV(LoadedSystem):
     name = "raftkv"
     count: ClassVar[int] = 3
     options: ClassVar[tuple[str, ...]] = ()
+    variables: ClassVar[tuple[tuple[str, str], ...]] = ()
 
     def start(self) -> None:
         data = self.directory / "data"
@@ -281,7 +282,7 @@ class RaftKV(LoadedSystem):
         ]  # fmt: skip
         self.processes[0] = process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, process_group=0,
-            env={**os.environ, "RAFTKV_FSYNC": "always"},
+            env={**os.environ, "RAFTKV_FSYNC": "always", **dict(self.variables)},
         )  # fmt: skip
         assert process.stdout is not None
         os.set_blocking(process.stdout.fileno(), False)

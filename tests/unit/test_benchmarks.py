@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from benchmarks import outage, rounds
-from benchmarks.goals import DEFAULT_TEST_GOALS, GOALS, OUTAGES, Goal
+from benchmarks import costs, outage, rounds
+from benchmarks.goals import COST_GOALS, DEFAULT_TEST_GOALS, GOALS, OUTAGES, Goal
 from benchmarks.report import Results
 from benchmarks.tools import BenchError, Sample
 
@@ -23,6 +23,17 @@ def test_the_rounds_measure_what_the_goals_compare():
     loads = {name.removesuffix(", p50 ms") for name in compared if LOAD.search(name)}
     assert len(loads) > 50
     assert loads <= measured
+
+
+def test_every_cost_has_its_goal_and_is_a_ratio_of_processor_times():
+    results = Results()
+    for feature in costs.FEATURES:
+        for case in costs.CASES:
+            for system, off, on in (("raftkv", 9.0, 14.0), ("redis", 4.0, 9.0)):
+                results.add(system, f"{feature.name} {case}, off", sample(off))
+                results.add(system, f"{feature.name} {case}, on", sample(on))
+    results.figures |= costs.factors(results)
+    assert [goal.ratio(results.medians()) for goal in COST_GOALS] == [0.75] * costs.table(results).row_count
 
 
 def test_a_ratio_is_of_medians_and_a_latency_is_compared_as_such():
