@@ -416,7 +416,7 @@ static int constants_begin(void)
         {&name_scores, "_scores"},  {&name_add, "add"},               {&name_discard, "discard"},
         {&name_remove, "remove"},   {&name_slice, "slice"},           {&name_counts, "_counts"},
         {&name_blocks, "blocks"},   {&name_sizeof, "__sizeof__"},
-        {&name_decrypt, "decrypt"}, {&name_send, "send"},
+        {&name_decrypt, "decrypt"}, {&name_encrypt, "encrypt"},
     };
     for (size_t i = 0; i < sizeof methods / sizeof methods[0]; i++)
         if (!(*methods[i].place = PyUnicode_InternFromString(methods[i].text)))

@@ -200,7 +200,7 @@ class Seat:
     socket: int
     """File descriptor, or -1: its transport reads and writes."""
     tls: Any
-    """None, or its :class:`raftkv.tls.transport.TlsTransport`, which decrypts what is read and sends the answers."""
+    """None, or its :class:`raftkv.tls.transport.TlsTransport`, which decrypts what is read and encrypts the answers."""
     under_way: bool
     """A single command was taken, and is not answered."""
     waits: bool
@@ -247,11 +247,15 @@ def answer(seats: list[Seat], replies: list[bytes]) -> list[tuple[int, int]]:
     for place, (seat, reply) in enumerate(zip(seats, replies, strict=False)):
         seat.under_way = False
         sent = 0
-        if seat.socket >= 0 and seat.clear and seat.tls:
-            seat.clear, sent = seat.tls.send(reply), len(reply)
-        elif seat.socket >= 0 and seat.clear:
+        if seat.socket >= 0 and seat.clear:
+            data = seat.tls.encrypt(reply) if seat.tls else reply
             with suppress(OSError):
-                sent = os.write(seat.socket, reply)
+                sent = os.write(seat.socket, data)
+            if seat.tls:
+                if sent < len(data):  # half a record cannot be handed back as plain text
+                    seat.clear = False
+                    seat.tls.write_records(data[sent:])
+                sent = len(reply)
         if sent < len(reply) or seat.waits:
             left.append((place, sent))
     return left

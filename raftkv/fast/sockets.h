@@ -89,34 +89,55 @@ static PyTypeObject SeatType = {
 };
 
 /* ---------------------------------------------------------------- TLS */
-static PyObject *name_decrypt, *name_send;
+static PyObject *name_decrypt, *name_encrypt;
 
 static int has_tls(const Seat *seat)
 {
     return seat->tls && seat->tls != Py_None;
 }
 
-/* Takes the reference to `records`. */
-static PyObject *decrypted(const Seat *seat, PyObject *records)
+/* What `decrypt` or `encrypt` makes of the data. */
+static PyObject *ciphered(const Seat *seat, PyObject *method, PyObject *data)
 {
-    PyObject *plain = PyObject_CallMethodOneArg(seat->tls, name_decrypt, records);
-    Py_DECREF(records);
-    if (plain && !PyBytes_CheckExact(plain)) {
-        Py_CLEAR(plain);
-        PyErr_SetString(PyExc_TypeError, "decrypt() gives bytes");
+    PyObject *made = PyObject_CallMethodOneArg(seat->tls, method, data);
+    if (made && !PyBytes_CheckExact(made)) {
+        Py_CLEAR(made);
+        PyErr_SetString(PyExc_TypeError, "a cipher gives bytes");
     }
-    return plain;
+    return made;
 }
 
-/* The transport takes all of it: half a record cannot be handed back as plain text. */
-static int send_encrypted(Seat *seat, PyObject *reply)
+/* The records for each reply that can leave at once by TLS, else None. All are made before the first is sent: between two
+ * system calls, the cipher would find the processor's caches cold. */
+static PyObject *records_of(PyObject *seats, PyObject *replies)
 {
-    PyObject *clear = PyObject_CallMethodOneArg(seat->tls, name_send, reply);
-    if (!clear)
-        return 0;
-    seat->clear = clear == Py_True;
-    Py_DECREF(clear);
-    return 1;
+    PyObject *all = PyList_New(0);
+    for (Py_ssize_t i = 0; all && i < PyList_GET_SIZE(replies) && i < PyList_GET_SIZE(seats); i++) {
+        Seat *seat = (Seat *)PyList_GET_ITEM(seats, i);
+        int wanted = PyObject_TypeCheck(seat, &SeatType) && has_tls(seat) && seat->socket >= 0 && seat->clear;
+        PyObject *one = wanted ? ciphered(seat, name_encrypt, PyList_GET_ITEM(replies, i)) : Py_NewRef(Py_None);
+        if (!one || PyList_Append(all, one))
+            Py_CLEAR(all);
+        Py_XDECREF(one);
+    }
+    return all;
+}
+
+/* What the socket does not take goes to the transport: half a record cannot be handed back as plain text. */
+static int send_records(Seat *seat, PyObject *records)
+{
+    const char *data = PyBytes_AS_STRING(records);
+    Py_ssize_t size = PyBytes_GET_SIZE(records), sent = send(seat->socket, data, size, MSG_DONTWAIT | MSG_NOSIGNAL);
+    PyObject *rest, *done;
+    if (sent == size)
+        return 1;
+    sent = Py_MAX(sent, 0);
+    seat->clear = 0;
+    rest = PyBytes_FromStringAndSize(data + sent, size - sent);
+    done = rest ? PyObject_CallMethod(seat->tls, "write_records", "O", rest) : NULL;
+    Py_XDECREF(rest);
+    Py_XDECREF(done);
+    return done != NULL;
 }
 
 /* ---------------------------------------------------------------- receive */
@@ -196,7 +217,7 @@ static int sort_arrival(Sorting *all, const Arrival *arrival, const char *data, 
     made = arrival->size < 0 ? Py_NewRef(Py_None) : PyBytes_FromStringAndSize(data, arrival->size);
     if (made && seat && PyObject_TypeCheck(seat, &SeatType) && arrival->size > 0) {
         if (has_tls(seat))
-            made = decrypted(seat, made);
+            Py_SETREF(made, ciphered(seat, name_decrypt, made));
         if (made && PyBytes_GET_SIZE(made))
             crowd = way_of(all, seat, PyBytes_AS_STRING(made), PyBytes_GET_SIZE(made), &command);
     }
@@ -304,7 +325,7 @@ static PyObject *take_arrivals(PyObject *Py_UNUSED(module), PyObject *args)
 /* ---------------------------------------------------------------- answer */
 static PyObject *answer(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    PyObject *seats, *replies, *left;
+    PyObject *seats, *replies, *left, *records = NULL;
     if (!PyArg_ParseTuple(args, "O!O!", &PyList_Type, &seats, &PyList_Type, &replies) || !(left = PyList_New(0)))
         return NULL;
     for (Py_ssize_t i = 0; left && i < PyList_GET_SIZE(replies) && i < PyList_GET_SIZE(seats); i++) {
@@ -317,12 +338,13 @@ static PyObject *answer(PyObject *Py_UNUSED(module), PyObject *args)
             break;
         }
         seat->under_way = 0;
-        if (seat->socket >= 0 && seat->clear && has_tls(seat)) {
-            sent = PyBytes_GET_SIZE(reply);
-            if (!send_encrypted(seat, reply)) {
+        if (has_tls(seat)) {
+            PyObject *own = records || (records = records_of(seats, replies)) ? PyList_GetItem(records, i) : NULL;
+            if (!own || (own != Py_None && !send_records(seat, own))) {
                 Py_CLEAR(left);
                 break;
             }
+            sent = own == Py_None ? 0 : PyBytes_GET_SIZE(reply);
         } else if (seat->socket >= 0 && seat->clear)
             sent = send(seat->socket, PyBytes_AS_STRING(reply), PyBytes_GET_SIZE(reply), MSG_DONTWAIT | MSG_NOSIGNAL);
         if (sent == PyBytes_GET_SIZE(reply) && !seat->waits)
@@ -332,6 +354,7 @@ static PyObject *answer(PyObject *Py_UNUSED(module), PyObject *args)
             Py_CLEAR(left);
         Py_XDECREF(place);
     }
+    Py_XDECREF(records);
     return left;
 }
 

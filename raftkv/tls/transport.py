@@ -64,7 +64,8 @@ class TlsTransport(asyncio.Transport):
                 if not incoming.pending:
                     return plain
         except ssl.SSLWantReadError:
-            self._flush()  # what TLS answers by itself
+            if self._outgoing.pending > RECORD_BYTES:  # what TLS answers by itself leaves with the next reply only
+                self.abort()
             return plain
         except ssl.SSLError as error:
             self._damage = error.with_traceback(None)
@@ -78,18 +79,17 @@ class TlsTransport(asyncio.Transport):
         """Records, which are numbered: all of them must be sent, and in this order."""
         if len(data) > PIECE_BYTES:
             return _in_pieces(self.encrypt, data)
-        self._ssl.write(data)
+        try:
+            self._ssl.write(data)
+        except ssl.SSLError:
+            if not self.raw.is_closing():
+                raise
         return self._outgoing.read()
 
-    def send(self, data: bytes) -> bool:
-        """Write; whether nothing is left waiting for the socket."""
-        raw = self.raw
-        if data and not raw.is_closing():
-            try:
-                raw.write(self.encrypt(data))
-            except ssl.SSLError:
-                self.abort()
-        return not raw.get_write_buffer_size()
+    def write_records(self, records: bytes) -> None:
+        """Send what is encrypted already."""
+        if records and not self.raw.is_closing():
+            self.raw.write(records)
 
     # ------------------------------------------------------------ as a protocol
     def take_over(self, raw: asyncio.Transport, arrived: bytes = b"") -> None:
@@ -115,8 +115,7 @@ class TlsTransport(asyncio.Transport):
             self.data_received(b"")
 
     def _flush(self) -> None:
-        if self._outgoing.pending and not self.raw.is_closing():
-            self.raw.write(self._outgoing.read())
+        self.write_records(self._outgoing.read())
 
     def _fail(self, error: Exception) -> None:
         if not self._ended:
@@ -161,7 +160,7 @@ class TlsTransport(asyncio.Transport):
 
     # ------------------------------------------------------------ as a transport
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        self.send(bytes(data))
+        self.write_records(self.encrypt(bytes(data)))
 
     def close(self) -> None:
         """Say close_notify after all that was written; the other side's is not waited for."""

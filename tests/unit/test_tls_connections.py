@@ -87,6 +87,9 @@ def test_a_damaged_record_ends_the_connection(tls, authority):
     pair.near.data_received(bytes(record))
     pair.near.data_received(pair.far.encrypt(GET))
     assert (pair.heard, pair.raw.abort.call_count) == (b"", 1)
+    pair.raw.is_closing = lambda: True
+    pair.near.write(b"+late\r\n")
+    assert not pair.written()
 
 
 @pytest.mark.parametrize("form", [plain, fast])
@@ -104,10 +107,11 @@ def test_single_commands_are_taken_and_answered_as_without_tls(tls, authority, f
         record = pair.far.encrypt(GET)
         assert take(record[:9]) == ([], [b""])
         assert take(record[9:]) == (([], [GET]) if form.take is plain.take else ([[GET]], []))
-        pair.raw.get_write_buffer_size = lambda: 3
-        assert form.answer([seat], [b"+a\r\n"]) == []
-        assert form.answer([seat], [b"+b\r\n"]) == [(0, 0)], "the transport holds something"
-        assert pair.far.decrypt(pair.written()) == b"+a\r\n"
+        near.setblocking(False)
+        large = bytes(4 << 20)
+        assert form.answer([seat], [b"+a\r\n"]) == form.answer([seat], [large]) == []
+        assert form.answer([seat], [b"+b\r\n"]) == [(0, 0)], "the transport holds the rest of the large one"
+        assert pair.far.decrypt(far.recv(len(large)) + pair.written()) == b"+a\r\n" + large
 
 
 def test_a_certificate_names_a_user_where_that_is_wanted(tls, authority):
