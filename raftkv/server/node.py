@@ -96,13 +96,10 @@ class ServerNode:
         self.now = clock.monotonic()
         self.run_id = secrets.token_hex(20)
         self.clients_max = self._limit_clients(settings.maxclients)
-        self.clients = clients
-        self.guard = guard
-        self.metrics = metrics
+        self.clients, self.guard, self.metrics = clients, guard, metrics
         self.slowlog = Slowlog(settings.slowlog_max_len, settings.slowlog_log_slower_than)
         self.account = Accounting(clock, metrics, self.slowlog)
-        self.recovery = recovery
-        self.tls = tls
+        self.recovery, self.tls = recovery, tls
         self._directory = directory
         self._loop = loop = asyncio.get_running_loop()
         self._housekeeper: asyncio.TimerHandle | None = None

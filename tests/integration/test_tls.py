@@ -238,6 +238,7 @@ def test_every_subcommand_that_connects(secured, client, ada, tmp_path):
             (["audit"], port),
             (["backup"], [*port, "-o", str(tmp_path / "backup")]),
             (["import"], ["--to", secured.addresses[0], str(tmp_path / "aof")]),
+            (["export"], ["--from", secured.addresses[0], str(tmp_path / "rdb")]),
             (["bench"], [*port, "-n", "50", "-c", "2"]),
         ):
             done = FORKS.run(*before, *flags(ada), *after)
