@@ -222,6 +222,21 @@ class Name:
 
 
 @dataclass(frozen=True, slots=True)
+class Names:
+    """Several names whose case does not matter; as text, with commas between them."""
+
+    pattern: str
+    allowed: str
+
+    def read(self, raw: object) -> tuple[str, ...]:
+        words = raw if isinstance(raw, list | tuple) else str(raw).replace(",", " ").split()
+        return tuple(Name(self.pattern, self.allowed).read(str(word).lower()) for word in words)
+
+    def show(self, value: tuple[str, ...]) -> str:
+        return ",".join(value)
+
+
+@dataclass(frozen=True, slots=True)
 class Address:
     """``host:port``; an IPv6 address stands in brackets."""
 

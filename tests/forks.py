@@ -134,7 +134,13 @@ FORKS = Nurseries()
 
 # ------------------------------------------------------------------------ in that process
 def main():
-    for name in ("raftkv.server.start", "raftkv.server.eventual", "raftkv.cli.app", "raftkv.cli.members"):
+    for name in (
+        "raftkv.server.start",
+        "raftkv.server.eventual",
+        "raftkv.server.api",
+        "raftkv.cli.app",
+        "raftkv.cli.members",
+    ):
         import_module(name)
     for line in sys.stdin.buffer:
         request = json.loads(line)

@@ -1,5 +1,5 @@
 # For kubectl apply: docs/kubernetes.md. Rendered from chart/ by tests/unit/test_kubernetes.py.
-# chart 13131c4000fa44e9
+# chart e981ac59567579b1
 ---
 # Machines are drained one by one: the next when the node is ready again elsewhere.
 apiVersion: policy/v1

@@ -124,6 +124,10 @@ def _dev(
             "--port", help="Node i listens for clients at PORT+i-1, for HTTP 1000 higher, for its peers 10000 higher."
         ),
     ] = 7379,
+    api_port: Annotated[
+        int | None,
+        typer.Option("--api-port", help="The same for data over HTTP; 0: off. Default: PORT+2000, where that is free."),
+    ] = None,
     data: Annotated[Path, typer.Option("--data", help="Directory; node i keeps its files in DATA/node<i>.")] = Path(
         "data"
     ),
@@ -161,6 +165,7 @@ def _dev(
         ],
         restart=restart,
         reach=reach,
+        api_ports=topology.api_ports(members, api_port),
         password=settings.requirepass.reveal(),
     )
     raise typer.Exit(cluster.run())

@@ -78,6 +78,8 @@ class Cluster:
     restart: bool = False
     password: str = ""
     reach: Reach = field(default_factory=Reach)
+    api_ports: dict[int, int] = field(default_factory=dict)
+    """By the numbers of the members that serve data over HTTP."""
     nodes: list[Running] = field(default_factory=list)
     stop_requests: int = 0
 
@@ -114,7 +116,12 @@ class Cluster:
 
     def _start(self, member: Member) -> Running:
         size = member.log.stat().st_size if member.log.exists() else 0
-        return Running(member, spawn(member, self.members, self.extra), size)
+        api = f"{LOOPBACK}:{self.api_ports[member.number]}" if member.number in self.api_ports else ""
+        return Running(member, spawn(member, self.members, [*self.extra, "--api-listen", api]), size)
+
+    def _api_url(self, member: Member) -> str:
+        scheme = "https" if self.reach.cli else "http"
+        return f"{scheme}://{LOOPBACK}:{self.api_ports[member.number]}" if member.number in self.api_ports else ""
 
     def _introduce(self) -> None:
         say(f"{len(self.members)} nodes, one process each; their files are in {self.members[0].directory.parent}")
@@ -122,7 +129,7 @@ class Cluster:
             client, peer, http = node.member.ports
             say(
                 f"  {node.member.node_id}  clients {LOOPBACK}:{client}  {self.reach.scheme}://{LOOPBACK}:{http}"
-                f"  peers {LOOPBACK}:{peer}  pid {node.process.pid}"
+                f"  peers {LOOPBACK}:{peer}  pid {node.process.pid}  api {self._api_url(node.member) or 'off (--api-port)'}"
             )
 
     # ------------------------------------------------------------------ ready
@@ -168,6 +175,8 @@ class Cluster:
         say("Any node takes any command. In another terminal, try:")
         say(f"  redis-cli{cli} -p {first.client_port} set greeting hello")
         say(f"  redis-cli{cli} -p {last.client_port} get greeting")
+        if api := self._api_url(first):
+            say(f"  curl{cli.removeprefix(' --tls')} {api}/kv/greeting   data over HTTP; /openapi.json describes it")
         say(
             f"  raftkv cli{cli} -p {first.client_port}          a prompt with completion; RAFT.STATUS shows the replica"
         )

@@ -21,6 +21,7 @@ from raftkv.errors import ConfigError
 LOOPBACK: Final = "127.0.0.1"
 PEER_OFFSET: Final = 10_000
 HTTP_OFFSET: Final = 1_000
+API_OFFSET: Final = 2_000
 PORT_MAX: Final = 65_535
 NODES_MAX: Final = 9
 FREE_PORTS: Final = range(15_000, 32_000)
@@ -81,6 +82,25 @@ def fixed_layout(count: int, port: int, data: Path) -> list[Member]:
         Member(place + 1, port + place, port + PEER_OFFSET + place, port + HTTP_OFFSET + place, data / f"node{place + 1}")
         for place in range(count)
     ]  # fmt: skip
+
+
+def api_ports(members: Sequence[Member], first: int | None) -> dict[int, int]:
+    """Of the HTTP API, by the members' numbers: from ``first`` on, or above the clients' ports; none for ``first`` 0.
+
+    A port that is taken is left out, unless it was asked for: then ConfigError is raised.
+    """
+    if first == 0:
+        return {}
+    begin = members[0].client_port + API_OFFSET if first is None else first
+    own = {port for member in members for port in member.ports}
+    free = {
+        member.number: port
+        for port, member in enumerate(members, begin)
+        if 0 < port <= PORT_MAX and port not in own and _is_free(port)
+    }
+    if first is not None and len(free) < len(members):
+        raise ConfigError(f"--api-port is {first}; {first} to {first + len(members) - 1} must be ports that are free")
+    return free
 
 
 def free_ports(count: int, among: Iterable[int] | None = None) -> list[int]:

@@ -18,7 +18,7 @@ def conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
     """For each rule that is broken: (the settings' names, what is wrong and the remedy)."""
     yield from _address_conflicts(settings)
     yield from _tls_conflicts(settings)
-    listens = {name: split_address(getattr(settings, name)) for name in ("listen", "peer_listen", "http_listen")}
+    listens = {name: split_address(getattr(settings, name)) for name in _listening(settings)}
     missing = [name for name in ("requirepass", "peer_secret") if not getattr(settings, name)]
     if settings.admin_password:
         missing = [name for name in missing if name != "requirepass"]
@@ -103,6 +103,10 @@ def _tls_conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
         )
 
 
+def _listening(settings: Declared) -> list[str]:
+    return [name for name in ("listen", "peer_listen", "http_listen", "api_listen") if getattr(settings, name)]
+
+
 def _is_in_use(place: Path, data: Path) -> bool:
     """Whether it is the data directory, or in one of those that the node makes and empties there."""
     first = next(iter(Path(os.path.relpath(place.absolute(), data.absolute())).parts), "")
@@ -124,7 +128,7 @@ def _address_conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], st
         known = ", ".join(settings.peers)
         yield ("node_id", "peers"), f"node_id '{settings.node_id}' is not in peers, which has: {known}"
     ports: dict[int, str] = {}
-    for name in ("listen", "peer_listen", "http_listen"):
+    for name in _listening(settings):
         port = split_address(getattr(settings, name))[1]
         if port in ports:
             yield (name, ports[port]), f"{name} and {ports[port]} have the same port {port}; give each its own"

@@ -26,6 +26,7 @@ from raftkv.config_values import (
     Location,
     Members,
     Name,
+    Names,
     Password,
     Secret,
     Size,
@@ -269,6 +270,27 @@ class Declared:
         "Forget an idle client session (exactly-once retries) after this time; same on every node.", unit="seconds",
     )  # fmt: skip
 
+    # -- HTTP API
+    api_listen: str = _setting("", Address(optional=True), "Address for data over HTTP; without one that is off.")
+    api_hosts: tuple[str, ...] = _setting(
+        (), Names(r"\*|[a-z0-9_.-]+", "host names without a port, with commas between them, or * for any"),
+        "Names that the API is called by, besides addresses, localhost and the hosts of api_listen and advertise.",
+        runtime=True,
+    )  # fmt: skip
+    api_origins: tuple[str, ...] = _setting(
+        (), Names(r"[a-z][a-z0-9+.-]*://[a-z0-9_.:\[\]-]+", "scheme://host or scheme://host:port, with commas between them"),
+        "Origins of the web pages that may use the API (CORS).", runtime=True,
+    )  # fmt: skip
+    api_max_body_bytes: int = _setting(8 * MIB, Size(KIB, 512 * MIB), "Largest body of a request.", runtime=True)
+    api_max_connections: int = _setting(512, Integer(1, 1_000_000), "Most connections to the API at once.")
+    idempotency_window_s: int = _setting(
+        600, Integer(1, 86_400), "Keep an idempotency key at least this long; while there is room, a day.",
+        unit="seconds", runtime=True,
+    )  # fmt: skip
+    idempotency_max_bytes: int = _setting(
+        64 * MIB, Size(KIB, GIB), "Room for idempotency keys and their replies. Give all nodes the same.", runtime=True
+    )
+
     # -- Replication
     election_timeout_ms: int = _setting(
         400, Integer(50, 600_000),
@@ -444,6 +466,7 @@ GROUPS: Final = {
     "Security": "requirepass",
     "TLS": "tls_cert_file",
     "Clients": "redirect",
+    "HTTP API": "api_listen",
     "Replication": "election_timeout_ms",
     "Memory": "maxmemory",
     "Eventual databases": "eventual",

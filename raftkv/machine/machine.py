@@ -42,6 +42,7 @@ from raftkv.machine.memory import MEMORY, Memory
 from raftkv.machine.modes import become_eventual
 from raftkv.machine.modes import check as modes_of
 from raftkv.machine.parts import Part, addressed
+from raftkv.machine.receipts import RECEIPTS, Receipts
 from raftkv.machine.runner import Observer, Runner
 from raftkv.machine.sessions import Session, Sessions
 from raftkv.machine.users import USERS, Users
@@ -104,6 +105,7 @@ class StateMachine:
         self.memory = Memory(self.runner)
         self.parts: dict[bytes, Part] = {USERS: self.users, MEMORY: self.memory}
         self._answers_all = answers_all
+        self.parts[RECEIPTS] = self.receipts = Receipts(self._run_transaction)
         self._prepared: dict[int, tuple[bytes, Sequence[Sequence[Asker]]]] = {}
 
     def _note_alarms(self) -> None:
@@ -170,6 +172,8 @@ class StateMachine:
                 self.expired_keys += database.expire_due(EXPIRE_PER_ENTRY)
         if self.sessions.by_id:
             self.sessions.collect(now_ms)
+        if self.receipts.by_name:
+            self.receipts.collect(now_ms)
         if self.watches.by_key:
             self.watches.collect(now_ms)
         if self.waiting.next_expiry_ms is not None:

@@ -424,7 +424,8 @@ class ServerNode:
 
     def _limit_clients(self, wanted: int) -> int:
         """Clients allowed at once: ``maxclients``, or what the limit of open files leaves for them."""
-        possible = clients_possible(wanted)
+        for_api = self.settings.api_max_connections if self.settings.api_listen else 0
+        possible = max(1, clients_possible(wanted + for_api) - for_api)
         if possible < wanted:
             self.log.warning("fewer clients than maxclients: raise the limit of open files", clients=possible)
         return possible

@@ -34,6 +34,7 @@ from raftkv.server.telemetry import AbandonedError, Metrics, Progress, logs, tel
 from raftkv.server.tls import NodeTls
 
 if TYPE_CHECKING:
+    from raftkv.server.api import Api
     from raftkv.server.eventual import Saved
 
 EXIT_STOPPED: Final = 0
@@ -81,12 +82,17 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
     tls = NodeTls(settings, logs.get_logger("raftkv.tls"), clock.monotonic)
     door = Door(settings, clients, metrics, progress, guard, tls.port("clients"))
     http = HttpServer(settings.http_listen, tls.port("http"))
+    # Its TLS is the clients': where they need a certificate, there must be no way to the data without one.
+    api_server = HttpServer(
+        settings.api_listen, tls.port("clients"), name="api", connections_max=settings.api_max_connections
+    )
     watcher = asyncio.create_task(tls.watch())
     terminal = sys.stderr if sys.stderr.isatty() else None
     teller = asyncio.create_task(tell_progress(progress, logs.get_logger("raftkv.server"), terminal))
     try:
         await door.listen()
         await http.start(make_starting_app(settings.node_id, progress))
+        api = await _start_api(settings, api_server)
         found = await _recover(settings, directory, clock, metrics, progress, stop)
         if found is None:
             return EXIT_STOPPED
@@ -94,6 +100,7 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
             ServerNode(settings, directory, clock, metrics, clients, *found, progress, guard, beginning, tls),
             door,
             http,
+            api,
             stop,
         )
     finally:
@@ -101,6 +108,17 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
         watcher.cancel()
         door.close()
         await http.stop()
+        await api_server.stop()
+
+
+async def _start_api(settings: Settings, server: HttpServer) -> Api | None:
+    if not settings.api_listen:
+        return None
+    from raftkv.server.api import Api
+
+    api = Api(settings)
+    await server.start(api)
+    return api
 
 
 def _open(
@@ -148,11 +166,13 @@ async def _recover(
     return disk, eventual
 
 
-async def _run_node(node: ServerNode, door: Door, http: HttpServer, stop: asyncio.Event) -> int:
+async def _run_node(node: ServerNode, door: Door, http: HttpServer, api: Api | None, stop: asyncio.Event) -> int:
     """Until ``stop``, or the end of its disk; the exit code."""
     asyncio.get_running_loop().set_exception_handler(node.on_loop_error)
     try:
         await node.start(door, http)
+        if api is not None:
+            api.node = node
         gc.collect()
         gc.freeze()
         ends = [asyncio.ensure_future(one.wait()) for one in (stop, node.disk_failed)]
@@ -163,6 +183,8 @@ async def _run_node(node: ServerNode, door: Door, http: HttpServer, stop: asynci
             await asyncio.sleep(ANSWER_S)
     finally:
         door.close()
+        if api is not None:
+            api.node = None
         await node.stop()
     return EXIT_DISK if node.disk_failed.is_set() else EXIT_STOPPED
 

@@ -63,6 +63,7 @@ from raftkv.machine.batch import (
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import evicting, filling, setting
 from raftkv.machine.modes import modes_group
+from raftkv.machine.receipts import once
 from raftkv.machine.summary import StateSummary
 from raftkv.machine.users import Roster, change_group
 from raftkv.machine.waiting import asking
@@ -273,6 +274,7 @@ def read_snapshot(path: Path) -> Any:
         "memory": {name.decode(): value.decode() for name, value in machine.memory.settings.items()}, "full": machine.memory.full,
         "indexes": [b" ".join(words).decode() for words in index_commands(machine.keyspace[0])],
         "scripts": [[name.decode(), text.decode(), passes] for name, text, passes in scripts],
+        "receipts": {name.hex(): one.hex() for name, one in machine.receipts.by_name.items()},
         "functions": [[name.decode(), text.decode()] for name, text in functions],
     }  # fmt: skip
     return {
@@ -380,6 +382,8 @@ def current() -> Iterator[tuple[str, Any]]:
     )
     memory = (evicting(0, [b"text", b"binary"], 0, expiring=True), setting({"maxmemory": "75%"}), filling(full=True))
     yield "snapshot-1-state-5-memory", lambda path: write_snapshot(path, *memory)
+    named = once(b"ada", b"name", b"print", [[b"LPOP", b"list"]], database=0, proto=2, window_ms=600_000, room=1 << 20)
+    yield "snapshot-1-state-5-receipts", lambda path: write_snapshot(path, named)
     kinds = ("1", "1-log", "1-moving", "1-without-disk", str(persistence.directory.FORMAT_VERSION), "2-aside")
     for kind in kinds:
         yield f"identity-{kind}", lambda path, one=kind: write_identity(path, one)

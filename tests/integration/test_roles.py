@@ -64,6 +64,7 @@ LEAST_ROLE = {
         zunionstore
         json.arrappend json.arrinsert json.arrpop json.arrtrim json.clear json.del json.forget json.index|add
         json.index|del json.merge json.mset json.numincrby json.nummultby json.set json.strappend json.toggle
+        raft.once
     """,
     "admin": """
         clear

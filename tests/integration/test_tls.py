@@ -28,6 +28,7 @@ from tests.differential.test_import import running
 from tests.forks import FORKS
 from tests.integration.judging import judge
 from tests.integration.test_dev import Dev
+from tests.integration.web import Web
 from tests.ports import free_fixed_layout, free_layout, free_ports
 
 HOST = "127.0.0.1"
@@ -60,6 +61,7 @@ def module_cluster(authority, tmp_path_factory):
         tls_auth_clients_user="CN",
     )  # fmt: skip
     made.variables = {place: variables(authority, place) for place in range(3)}
+    made.words[0] = ["--api-listen", f"{HOST}:{free_ports(1)[0]}"]
     yield made
     made.kill(*made.running)
 
@@ -264,7 +266,7 @@ def test_http_and_the_probe_of_the_container(shared_cluster, secured):
     with closing(HTTPConnection(HOST, secured.http_ports[0])) as connection:
         connection.request("GET", "/health")
         answer = connection.getresponse()
-        assert (answer.status, json.load(answer)) == (400, {"error": "this port requires TLS: use https://"})
+        assert (answer.status, json.load(answer)["detail"]) == (400, "this port requires TLS: use https://")
     for port in (secured.http_ports[0], shared_cluster.http_ports[0]):
         said = run(sys.executable, "-IS", PROBE, "/health", env={"RAFTKV_HTTP_LISTEN": f"{HOST}:{port}"})
         assert json.loads(said)["status"] == "ok"
@@ -294,13 +296,39 @@ def test_the_certificate_of_the_manual_is_accepted(tmp_path):
     assert loaded(**{name: tmp_path / file for name, file in files.items()}).port("peers").required
 
 
+def test_the_http_api_wants_the_same_certificates(secured, authority, client):
+    web = Web(int(secured.words[0][1].rpartition(":")[2]))
+    client.execute_command("ACL", "SETUSER", "page", "on", "+@all", "~page:*")
+    own, value = authority.issue("page", usages=CLIENT), os.urandom(3 << 20)
+    with closing(HTTPSConnection(HOST, web.port, timeout=30, context=client_context(authority, own))) as named:
+        assert web("POST /raw/page:1", value, over=named).ok
+        assert web("GET /raw/page:1", over=named).body == value
+        assert web("DELETE /kv/page:1", over=named).ok["deleted"] == 1
+        assert web("GET /kv/other", over=named).refused == (403, "NOPERM")
+    stranger = HTTPSConnection(HOST, web.port, timeout=30, context=client_context(authority))
+    with closing(stranger), pytest.raises(OSError, match="CERTIFICATE_REQUIRED"):
+        web("GET /kv/other", over=stranger)
+    assert web("GET /kv/other").refused == (400, "INVALID")
+
+
 def test_what_raftkv_dev_suggests_works(tmp_path, monkeypatch):
     monkeypatch.setenv("RAFTKV_TLS_AUTH_CLIENTS", "yes")
-    dev = Dev(wait_until, tmp_path / "my data", free_fixed_layout(3, tmp_path), "--tls", "--nodes", "1")
+    dev = Dev(
+        wait_until,
+        tmp_path / "my data",
+        free_fixed_layout(3, tmp_path),
+        "--tls",
+        "--nodes",
+        "1",
+        "--api-port",
+        str(*free_ports(1)),
+    )
     try:
         dev.wait_ready()
         assert [run(*shlex.split(line)) for line in dev.lines if "redis-cli --tls" in line] == ["OK\n", "hello\n"]
         assert dev.said("curl --cacert", "https://")
+        (api,) = (shlex.split(line.partition("   ")[0]) for line in dev.lines if "/kv/greeting" in line)
+        assert run(*api, "-s", "--noproxy", "*") == '{"value":"hello"}\n'
     finally:
         dev.process.terminate()
         dev.process.wait(60)

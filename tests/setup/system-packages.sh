@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Programs that integration tests run beside raftkv: redis-cli and redis-benchmark must work against it
 # unchanged, redis-server is the reference for replies; chaos/power is compiled; a browser opens the report of a chaos
-# run. Installs only what is missing.
+# run; curl asks the HTTP API. Installs only what is missing.
 #
 #   tests/setup/system-packages.sh                 what the tests need
 #   tests/setup/system-packages.sh --bench         also what `make bench` compares with, and builds with
 #   tests/setup/system-packages.sh --frameworks    also the clients that `make frameworks` runs
 set -euo pipefail
 
-wanted="redis-server:redis-server redis-cli:redis-tools redis-benchmark:redis-tools gcc:gcc"
+wanted="redis-server:redis-server redis-cli:redis-tools redis-benchmark:redis-tools gcc:gcc curl:curl"
 sources=""
 if [ "${1:-}" = --bench ]; then
   wanted="$wanted etcd:etcd-server go:golang-go"

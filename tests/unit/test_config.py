@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from persistence.records import BODY_BYTES_MAX
 from persistence.wal import LogOptions
 from raftkv.config import SETTINGS, WITHOUT_EFFECT, Secret, Settings, change, change_all, load, settings_table, view
-from raftkv.config_values import GIB, MIB, Integer, Limit, Name, Size, is_loopback, join_address, split_address
+from raftkv.config_values import GIB, MIB, Integer, Limit, Name, Names, Size, is_loopback, join_address, split_address
 from raftkv.consensus.messages import ENTRY_BYTES_MAX
 from raftkv.errors import ConfigError
 from raftkv.store.keyspace import DATABASES
@@ -314,6 +314,8 @@ def test_what_config_get_shows_config_set_takes(data):
         value = data.draw(st.sampled_from([0, 1 << 40, "75%"]))
     elif isinstance(one.default, bool):
         value = data.draw(st.booleans())
+    elif isinstance(one.kind, Names):
+        value = tuple(data.draw(st.lists(st.from_regex(one.kind.pattern, fullmatch=True), max_size=2)))
     elif isinstance(one.kind, Name):
         value = data.draw(st.from_regex(one.kind.pattern, fullmatch=True))
     else:

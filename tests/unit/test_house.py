@@ -127,6 +127,7 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
         {"access", "telemetry", "clients", "writes", "waits", "reads", "context", "commands", "tls"}
     ),
     "http": frozenset({"telemetry", "disk", "context", "commands"}),
+    "api": frozenset({"telemetry", "commands", "connections", "http"}),
     "replica": frozenset({"access", "telemetry", "disk", "pubsub", "writes", "memory", "analytics"}),
     "node": frozenset(
         {
@@ -151,7 +152,9 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
             "access",
         }
     ),
-    "start": frozenset({"access", "telemetry", "clients", "disk", "eventual", "connections", "http", "node", "tls"}),
+    "start": frozenset(
+        {"access", "telemetry", "clients", "disk", "eventual", "connections", "http", "api", "node", "tls"}
+    ),
 }
 """Room of the server, from the ground up, to the rooms that it may enter."""
 WITHOUT_A_FACE: Final = frozenset({"commands"})

@@ -128,6 +128,17 @@ def test_certificates_reach_the_pods(http, scheme):
     assert [container[one]["httpGet"].get("scheme") for one in ("livenessProbe", "readinessProbe")] == [scheme] * 2
 
 
+def test_the_api_can_be_switched_on():
+    made = documents(render(api={"enabled": True, "hosts": ["kv.example"]}))
+    assert not any(map(mistake, made))
+    service, _ = (one["spec"] for one in made if one["kind"] == "Service")
+    assert {"name": "api", "port": 9379, "targetPort": "api"} in service["ports"]
+    (container,) = made[-1]["spec"]["template"]["spec"]["containers"]
+    env = {one["name"]: one.get("value") for one in container["env"]}
+    assert env["RAFTKV_API_LISTEN"] == "0.0.0.0:9379"
+    assert {"raftkv", "raftkv.$(POD_NAMESPACE).svc", "kv.example"} < set(env["RAFTKV_API_HOSTS"].split(","))
+
+
 def test_no_secret_is_no_cluster():
     with pytest.raises(Exception, match=r"set secret.password and secret.peerSecret, or secret.name"):
         render(secret={})

@@ -28,6 +28,11 @@ tls:
 # Settings of docs/configuration.md by their names: {fsync: everysec, maxclients: 500}
 settings: {}
 
+# Data over HTTP (docs/http.md), at port 9379 of the Service. hosts: names that it is called by beside the Service's own.
+api:
+  enabled: false
+  hosts: []
+
 storage:
   size: 10Gi
   # Empty: the cluster's default. Local SSDs make writes quick.

@@ -1,4 +1,4 @@
-"""RAFT.SESSION: exactly-once writes for clients that retry (raftkv's own does).
+"""RAFT.SESSION, RAFT.ONCE: exactly-once writes for clients that retry (raftkv's own does).
 
 The functions are run by the connection (:mod:`raftkv.server.connections.sessions`), because they replicate; declared here, so that the
 table is complete.
@@ -27,3 +27,12 @@ def session_open(_context: ServerContext, _argv: Argv) -> Reply:
          complexity="Depends on the command")  # fmt: skip
 def session_run(_context: ServerContext, _argv: Argv) -> Reply:
     raise InvariantError("RAFT.SESSION RUN reached the command table; the connection runs it")
+
+
+@command("RAFT.ONCE", arity=3, flags="write noscript", group="raft", since="0.1.0", scope="server",
+         syntax="name fingerprint",
+         summary="EXEC, unless this user has given a transaction this name before: answers the log index, whether it is a "
+         "repetition, and the first attempt's replies.",
+         complexity="Depends on the queued commands")  # fmt: skip
+def once(_context: ServerContext, _argv: Argv) -> Reply:
+    raise InvariantError("RAFT.ONCE reached the command table; the connection runs it")

@@ -15,6 +15,7 @@ from raftkv.server.access import signature
 from raftkv.server.clients import LINEARIZABLE, Client
 from raftkv.server.commands.memory_settings import is_shared
 from raftkv.server.connections.host import Host
+from raftkv.server.connections.once import ONCE
 from raftkv.server.connections.sessions import RUN
 
 _WHILE_LISTENING: Final = frozenset(
@@ -56,8 +57,8 @@ def passes(rights: Rights, argv: Argv) -> bool:
 
 
 def ends_transaction(command: Command, argv: Argv) -> bool:
-    """EXEC, by itself or in a session."""
-    return command.name == "EXEC" or (command.full_name == RUN and argv[5].upper() == b"EXEC")
+    """EXEC, by itself, in a session, or with a receipt."""
+    return command.name in {"EXEC", ONCE} or (command.full_name == RUN and argv[5].upper() == b"EXEC")
 
 
 def needs_cluster(client: Client, command: Command, argv: Argv) -> bool:

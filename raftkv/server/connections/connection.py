@@ -31,6 +31,7 @@ from raftkv.server.connections.admission import admit, ends_transaction, needs_c
 from raftkv.server.connections.blocking import patience_ms, wait
 from raftkv.server.connections.door import limits_of
 from raftkv.server.connections.host import Host
+from raftkv.server.connections.once import ONCE, exec_once
 from raftkv.server.connections.outlet import address_of
 from raftkv.server.connections.sessions import (
     RUN,
@@ -45,13 +46,14 @@ from raftkv.server.connections.turns import PENDING, KeptTicket, PipelineTicket,
 from raftkv.server.context import ServerContext
 from raftkv.server.tls import certified_user
 
-_IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QUIT", RUN})
+_IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QUIT", RUN, ONCE})
 """Commands that are not queued inside MULTI."""
 _SPECIAL: Final[dict[str, Callable[[Turns, Argv], Reply]]] = {
     "EXEC": exec_,
     "WATCH": watch,
     "RAFT.SESSION OPEN": session_open,
     RUN: session_run,
+    ONCE: exec_once,
 }
 """Commands that the connection runs itself, because they replicate something."""
 

@@ -20,8 +20,9 @@ KEEPALIVE_TIMEOUT_S: Final = 15.0
 SHUTDOWN_TIMEOUT_S: Final = 1.0
 BACKLOG: Final = 128
 WITHOUT_TLS: Final = (
-    b"HTTP/1.0 400 Bad Request\r\nContent-Type: application/json\r\n\r\n"
-    b'{"error": "this port requires TLS: use https://"}\n'
+    b"HTTP/1.0 400 Bad Request\r\nContent-Type: application/problem+json\r\n\r\n"
+    b'{"title": "Bad Request", "status": 400, "code": "INVALID", "detail": "this port requires TLS: use https://", '
+    b'"definite": true}\n'
 )
 
 log = get_logger("http")
@@ -42,15 +43,19 @@ def _quiet() -> logging.Logger:
 
 
 class HttpServer:
-    """The ``http_listen`` address, and the application that answers there."""
+    """The address of the setting ``<name>_listen``, and the application that answers there."""
 
-    def __init__(self, address: str, tls: TlsPort | None = None) -> None:
+    def __init__(
+        self, address: str, tls: TlsPort | None = None, *, name: str = "http", connections_max: int = 0
+    ) -> None:
+        self._name = name
+        self._connections_max = connections_max or CONNECTIONS_MAX
         self._tls = tls
         self._address = address
-        self._runner: web.AppRunner | None = None
+        self._runner: web.BaseRunner | None = None
         self._server: asyncio.Server | None = None
 
-    async def start(self, app: web.Application) -> None:
+    async def start(self, app: web.Application | web.Server) -> None:
         """Listen. Raises ConfigError when the address cannot be had (in use, not of this machine)."""
         await self.use(app)
         host, port = split_address(self._address)
@@ -60,15 +65,17 @@ class HttpServer:
             )
         except OSError as error:
             await self.stop()
-            msg = f"http_listen: cannot listen on {self._address}: {error.strerror or error}"
+            msg = f"{self._name}_listen: cannot listen on {self._address}: {error.strerror or error}"
             raise ConfigError(msg) from None
-        log.info("http listening", address=self._address)
+        log.info("http listening", address=self._address, setting=f"{self._name}_listen")
 
-    async def use(self, app: web.Application) -> None:
+    async def use(self, app: web.Application | web.Server) -> None:
         """``app`` answers from now on; connections to the one before are closed when they have their answer."""
         before, runner = (
             self._runner,
-            web.AppRunner(
+            web.ServerRunner(app, shutdown_timeout=SHUTDOWN_TIMEOUT_S)
+            if isinstance(app, web.Server)
+            else web.AppRunner(
                 app,
                 access_log=None,
                 logger=_quiet(),  # what is no HTTP gets its 400; a traceback of each would fill the log
@@ -86,11 +93,11 @@ class HttpServer:
     def _accept(self) -> asyncio.Protocol:
         if self._tls is None or self._runner is None or self._runner.server is None:
             return self._let_in()
-        return self._tls.accept(self._let_in, WITHOUT_TLS, CONNECTIONS_MAX - len(self._runner.server.connections))
+        return self._tls.accept(self._let_in, WITHOUT_TLS, self._connections_max - len(self._runner.server.connections))
 
     def _let_in(self) -> asyncio.Protocol:
         server = None if self._runner is None else self._runner.server
-        if server is None or len(server.connections) >= CONNECTIONS_MAX:
+        if server is None or len(server.connections) >= self._connections_max:
             return _Refusal()
         return server()
 

@@ -12,6 +12,9 @@ spec:
   selector: {{- include "raftkv.labels" . | nindent 4 }}
   ports:
     - {name: redis, port: 7379, targetPort: redis}
+    {{- if .Values.api.enabled }}
+    - {name: api, port: 9379, targetPort: api}
+    {{- end }}
 ---
 # A name for each node. The others need it before the node is ready, because only together they become so.
 apiVersion: v1

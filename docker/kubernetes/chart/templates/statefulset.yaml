@@ -75,6 +75,12 @@ spec:
             - {name: RAFTKV_HTTP_LISTEN, value: "0.0.0.0:8379"}
             - {name: RAFTKV_ADVERTISE, value: "$(RAFTKV_NODE_ID).{{ include "raftkv.domain" . }}:7379"}
             - {name: RAFTKV_PEER_ADVERTISE, value: "$(RAFTKV_NODE_ID).{{ include "raftkv.domain" . }}:17379"}
+            {{- if .Values.api.enabled }}
+            {{- $service := printf "%s.$(POD_NAMESPACE)" .Release.Name }}
+            {{- $own := list .Release.Name $service (printf "%s.svc" $service) (printf "%s.svc.cluster.local" $service) }}
+            - {name: RAFTKV_API_LISTEN, value: "0.0.0.0:9379"}
+            - {name: RAFTKV_API_HOSTS, value: {{ concat $own .Values.api.hosts | join "," | quote }}}
+            {{- end }}
             # A folder in the volume: next to it are lost+found of the file system, and the file join.
             - {name: RAFTKV_DATA_DIR, value: /var/lib/raftkv/data}
             - {name: RAFTKV_REQUIREPASS_FILE, value: /etc/raftkv/password}
@@ -96,6 +102,9 @@ spec:
             - {name: redis, containerPort: 7379}
             - {name: peers, containerPort: 17379}
             - {name: http, containerPort: 8379}
+            {{- if .Values.api.enabled }}
+            - {name: api, containerPort: 9379}
+            {{- end }}
           # It is 200 while a node loads its data, however long; a long command may keep the answer waiting.
           livenessProbe:
             httpGet: {path: /health, port: http{{ if include "raftkv.https" . }}, scheme: HTTPS{{ end }}}

@@ -1,0 +1,75 @@
+"""``python -m benchmarks.api``: the processor time of a request over HTTP, beside that of etcd's JSON gateway.
+
+The clients are Python threads and slower than either, so no rate is given.
+"""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import json
+import sys
+import tempfile
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from benchmarks.processor import Meter
+from benchmarks.systems import Etcd, RaftKV
+from benchmarks.tools import BenchError
+from raftkv.cli.topology import LOOPBACK, free_ports
+
+CLIENTS: Final = 32
+REQUESTS_EACH: Final = 200
+VALUE: Final = "x" * 64
+
+
+class Serving(RaftKV):
+    """With the API on ports that were asked for: where one is taken it does not start, and no stranger is loaded."""
+
+    (api_port,) = free_ports(1)
+    options = ("--api-port", str(api_port))
+
+
+def measure(system: RaftKV | Etcd, port: int, path: str, body: object = None, *, once: bool = False) -> None:
+    """Ask the leader, which listens at ``port``, and print one row."""
+    method, data = ("GET", None) if body is None else ("POST", json.dumps(body).encode())
+
+    def work(_client: int) -> None:
+        with closing(http.client.HTTPConnection(LOOPBACK, port, timeout=30)) as connection:
+            for _ in range(REQUESTS_EACH):
+                connection.request(method, path, data, {"Idempotency-Key": uuid.uuid4().hex} if once else {})
+                response = connection.getresponse()
+                said = response.read()
+                if response.status != 200:
+                    raise BenchError(f"{system.name}, {path}: {said!r}")
+
+    meter = Meter(system.roles())
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        list(pool.map(work, range(CLIENTS)))
+    cost = meter.cost(CLIENTS * REQUESTS_EACH)
+    name = f"{system.name} {method} {path}{', idempotency key' if once else ''}"
+    print(f"{name:40} leader {sum(cost['leader']):5.0f} us   each follower {sum(cost['follower']):5.0f} us")
+
+
+def main() -> None:
+    """Three nodes of each, in turn."""
+    with tempfile.TemporaryDirectory() as folder, Serving(Path(folder)) as ours:
+        port = ours.api_port + ours.leader()
+        measure(ours, port, "/kv/key", {"value": VALUE})
+        measure(ours, port, "/kv/key", {"value": VALUE}, once=True)
+        measure(ours, port, "/kv/key")
+    with tempfile.TemporaryDirectory() as folder, Etcd(Path(folder)) as etcd:
+        port = etcd.client_ports[etcd.leader()]
+        key, value = (base64.b64encode(one.encode()).decode() for one in ("key", VALUE))
+        measure(etcd, port, "/v3/kv/put", {"key": key, "value": value})
+        measure(etcd, port, "/v3/kv/range", {"key": key})
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except BenchError as error:
+        sys.exit(f"benchmarks: {error}")

@@ -1,0 +1,169 @@
+"""Receipts: a transaction that its sender has given a name is done once, however often and wherever it is sent.
+
+A session (:mod:`raftkv.machine.sessions`) has to be opened, and its client says which replies may be forgotten. A sender of
+HTTP requests does neither, so receipts go by age: each is kept for the window that its order asks for, and after that for
+as long as there is room, a day at most. While all room is taken by receipts within their windows, new transactions are
+refused: to forget one early would break the promise without anybody being told.
+
+Window and room are settings of the node that was asked. They travel in the order, so that all replicas decide alike.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from raftkv.commands.args import parse_int
+from raftkv.commands.registry import Argv, Context
+from raftkv.errors import BusyError, CommandError, InvariantError, ProtocolError, UnknownOutcomeError
+from raftkv.machine.batch import TXN, Group
+from raftkv.machine.parts import order
+from raftkv.protocol.encoder import encode, encode_command, encode_commands
+from raftkv.protocol.parser import parse_commands
+from raftkv.protocol.replies import Raw, Reply
+from raftkv.protocol.sizes import exceeds
+from raftkv.store.keyspace import Keyspace
+
+RECEIPTS: Final = b"receipts"
+"""The name of this part."""
+AGE_MS_MAX: Final = 24 * 3600 * 1000
+COLLECT_PER_ENTRY: Final = 64
+"""Receipts of that age that one entry forgets."""
+REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Larger replies are neither encoded nor kept; the receipt is, with an error in their place."""
+OVERHEAD_BYTES: Final = 256
+"""What a receipt takes in memory beside its replies."""
+ERROR_BYTES_FREE: Final = 512
+"""So much of an error is not counted: its wording may differ between the versions that replicas run."""
+DIGEST_BYTES: Final = 16
+_HEAD: Final = struct.Struct(f"!{DIGEST_BYTES}sQQIQ")
+
+
+class _Head(NamedTuple):
+    """The beginning of a receipt; the replies follow, in RESP."""
+
+    fingerprint: bytes
+    entry: int
+    stamp_ms: int
+    window_ms: int
+    size: int
+
+
+def once(
+    user: bytes, name: bytes, fingerprint: bytes, commands: Sequence[Argv], *, database: int, proto: int, window_ms: int,
+    room: int,
+) -> Group:  # fmt: skip
+    """The order to run ``commands`` unless ``user`` has used ``name`` before. Without commands it only asks."""
+    return order(
+        RECEIPTS, _digest(user, name), _digest(fingerprint, b"%d" % database, b"%d" % proto), b"%d" % proto,
+        b"%d" % window_ms, b"%d" % room, encode_commands(commands), database=database,
+    )  # fmt: skip
+
+
+class Receipts:
+    """All of them, the oldest first. Implements :class:`raftkv.machine.parts.Part`."""
+
+    def __init__(self, transact: Callable[[Context, Group, Sequence[Argv]], Reply]) -> None:
+        """``transact`` runs a transaction."""
+        self._transact = transact
+        self.by_name: OrderedDict[bytes, bytes] = OrderedDict()
+        self.size = 0
+        self.sum = 0
+
+    def apply(self, context: Context, words: Argv) -> Reply:
+        """[index of the entry that did it, 1 if that was an earlier attempt, replies]; nil to who asks in vain."""
+        if len(words) != 6 or {len(words[0]), len(words[1])} != {DIGEST_BYTES}:
+            raise CommandError("an order for a receipt takes name, fingerprint, protocol, window, room and commands")
+        name, fingerprint = words[:2]
+        proto, window_ms = parse_int(words[2], low=2, high=3), parse_int(words[3], low=0, high=AGE_MS_MAX)
+        known = self.by_name.get(name)
+        if known is not None:
+            if _head(known).fingerprint != fingerprint:
+                raise CommandError("this idempotency key was used for another request; take a new one", code="REUSED")
+            return [_head(known).entry, 1, Raw(known[_HEAD.size :])]
+        try:
+            commands = parse_commands(words[5])
+        except ProtocolError as error:
+            raise CommandError(error.message) from None
+        if not commands:
+            return None
+        now_ms = context.keyspace.now_ms
+        self._make_room(parse_int(words[4], low=1), now_ms)
+        replies = self._transact(context, Group(TXN, context.db_index, len(commands), words[5]), commands)
+        if isinstance(replies, CommandError):
+            return replies  # refused as a whole: the next attempt may run
+        encoded, size = _encoded(replies, proto)
+        self._keep(name, _HEAD.pack(fingerprint, context.index, now_ms, window_ms, OVERHEAD_BYTES + size) + encoded)
+        return [context.index, 0, Raw(encoded)]
+
+    def collect(self, now_ms: int) -> None:
+        """Forget some of those that are a day old."""
+        for _ in range(COLLECT_PER_ENTRY):
+            if not self.by_name or self._oldest().stamp_ms + AGE_MS_MAX > now_ms:
+                return
+            self._forget_oldest()
+
+    def _make_room(self, room: int, now_ms: int) -> None:
+        while self.size >= room:
+            oldest = self._oldest()
+            if oldest.stamp_ms + oldest.window_ms > now_ms:
+                raise CommandError(
+                    f"the idempotency keys within idempotency_window_s fill idempotency_max_bytes ({room}); nothing was "
+                    "done: try again later, or change one of the two",
+                    code=BusyError.code,
+                )
+            self._forget_oldest()
+
+    def _oldest(self) -> _Head:
+        return _head(next(iter(self.by_name.values())))
+
+    def _keep(self, name: bytes, receipt: bytes) -> None:
+        self.by_name[name] = receipt
+        self._count(name, receipt, 1)
+
+    def _forget_oldest(self) -> None:
+        self._count(*self.by_name.popitem(last=False), -1)
+
+    def _count(self, name: bytes, receipt: bytes, sign: int) -> None:
+        self.size += sign * _HEAD.unpack_from(receipt)[-1]
+        self.sum ^= xxh3_64_intdigest(name + receipt[: _HEAD.size])
+
+    def packed(self) -> bytes:
+        return msgspec.msgpack.encode(dict(self.by_name)) if self.by_name else b""
+
+    def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
+        self.by_name.clear()
+        self.size = self.sum = 0
+        if not packed:
+            return
+        try:
+            for name, receipt in msgspec.msgpack.decode(packed, type=dict[bytes, bytes]).items():
+                self._keep(name, receipt)
+        except (msgspec.DecodeError, struct.error) as error:
+            raise InvariantError(f"the receipts of a snapshot are damaged: {error}") from error
+
+
+def _head(receipt: bytes) -> _Head:
+    return _Head(*_HEAD.unpack_from(receipt))
+
+
+def _digest(*words: bytes) -> bytes:
+    return blake2b(encode_command(words), digest_size=DIGEST_BYTES).digest()
+
+
+def _encoded(replies: list[Reply], proto: int) -> tuple[bytes, int]:
+    """In RESP, and how much room that counts for."""
+    if exceeds(replies, REPLY_BYTES_MAX):
+        lost = (
+            f"the commands were applied, but replies above {REPLY_BYTES_MAX} bytes are not kept; ask for less at once"
+        )
+        return encode(UnknownOutcomeError(lost), proto), 0
+    parts = [encode(one, proto) for one in replies]
+    size = sum(max(0, len(one) - ERROR_BYTES_FREE) if one.startswith(b"-") else len(one) for one in parts)
+    return b"*%d\r\n%b" % (len(parts), b"".join(parts)), size

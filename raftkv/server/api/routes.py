@@ -1,0 +1,284 @@
+"""The routes: each turns a request into commands, and their reply into an answer. No I/O.
+
+A function's signature is its declaration: the types of ``query`` and ``body`` check the request, and with that of the answer
+they make the OpenAPI description. ``bytes`` stands for a body as it is.
+
+The commands of a plan are one transaction, and a transaction goes on after an error. So they are chosen such that nothing
+has changed if one fails: an error can then say ``definite``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar, get_args, get_type_hints
+
+from msgspec import Raw
+
+from raftkv.commands.args import parse_int
+from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.errors import CommandError
+from raftkv.machine.batch import VERSION
+from raftkv.server.api import shapes
+from raftkv.server.api.problems import ProblemError
+from raftkv.server.api.shapes import Deleted, Done, Reading, Where, bytes_of, text_of
+from raftkv.store.keyspace import Keyspace
+
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+
+KEY: Final = "{key}"
+"""At the end of a path: all the rest of it, slashes too."""
+_STAGE: Final = Context(Keyspace(), version=VERSION)
+"""Empty, and nobody's."""
+_CONDITIONS: Final = {None: [], "absent": [b"NX"], "present": [b"XX"]}
+
+
+@dataclass(frozen=True, slots=True)
+class Plan(Generic[T]):
+    """What is to be done for one request."""
+
+    commands: list[Argv]
+    answer: Callable[[Any], T]
+    """Of the last command's reply."""
+    agreed: str = ""
+    """What in it an eventual database cannot do, and might do a part of."""
+    failure: str = "ERR"
+    """The code in place of ERR, where that can only come of what the key holds."""
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """One method of one path."""
+
+    plan: Callable[..., Plan[Any]]
+    takes: frozenset[str]
+    """Which of key, query and body."""
+    query: type[Where]
+    body: type | None
+    answer: type
+
+    @property
+    def writes(self) -> bool:
+        """Whether it may change something, whatever its method is."""
+        return not issubclass(self.query, Reading)
+
+
+ROUTES: Final[dict[str, dict[str, Route]]] = {}
+"""By path and method."""
+
+
+def route(method: str, path: str, query: type[Where] = Where) -> Callable[[F], F]:
+    """Declare one; ``query`` is for a function that does not look at its parameters itself."""
+
+    def declare(plan: F) -> F:
+        types = get_type_hints(plan)
+        (answer,) = get_args(types.pop("return"))
+        made = Route(plan, frozenset(types), types.get("query", query), types.get("body"), answer)
+        assert not (method == "GET" and made.writes)
+        ROUTES.setdefault(path, {})[method] = made
+        return plan
+
+    return declare
+
+
+# ---------------------------------------------------------------- strings
+@route("GET", "/kv/{key}", Reading)
+def get_value(key: bytes) -> Plan[shapes.Value]:
+    """Read a string."""
+    return Plan([[b"GET", key]], lambda reply: shapes.Value(text_of(_found(reply))))
+
+
+@route("POST", "/kv/{key}")
+def set_value(key: bytes, body: shapes.NewValue) -> Plan[Done]:
+    """Store a string, in place of whatever the key holds."""
+    command = [b"SET", key, bytes_of(body.value), *_expiry(body.ttl), *_CONDITIONS[body.only_if]]
+    return Plan([command], _done_unless(f"the key is not {body.only_if}"))
+
+
+@route("DELETE", "/kv/{key}")
+def delete_key(key: bytes) -> Plan[Deleted]:
+    """Delete a key of any type."""
+    return Plan([[b"DEL", key]], Deleted)
+
+
+@route("GET", "/raw/{key}", Reading)
+def get_bytes(key: bytes) -> Plan[bytes]:
+    """Read a string as it is."""
+    return Plan([[b"GET", key]], _found)
+
+
+@route("POST", "/raw/{key}")
+def set_bytes(key: bytes, query: shapes.Expiring, body: bytes) -> Plan[Done]:
+    """Store the body as it is."""
+    return Plan([[b"SET", key, body, *_expiry(query.ttl)]], _done)
+
+
+# ---------------------------------------------------------------- documents
+@route("GET", "/json/{key}")
+def get_document(key: bytes, query: shapes.ReadingPath) -> Plan[shapes.Document]:
+    """Read a document, or what a path matches in it."""
+    path = [] if query.path is None else [query.path.encode()]
+    return Plan([[b"JSON.GET", key, *path]], lambda reply: shapes.Document(Raw(_found(reply))))
+
+
+@route("POST", "/json/{key}")
+def set_document(key: bytes, query: shapes.WritingPath, body: shapes.NewDocument) -> Plan[Done]:
+    """Store a document, in place of whatever the key holds; or set what a path matches in one."""
+    command = [b"JSON.SET", key, query.path.encode(), bytes(body.value)]
+    if query.path != "$":
+        if body.ttl is not None:
+            raise ProblemError("INVALID", "a part of a document has no ttl; POST /ttl/{key} sets that of the whole")
+        return Plan([command], _done_unless("the path leads nowhere in this document"))
+    _rehearse(command[-1])
+    expire = [] if body.ttl is None else [[b"PEXPIRE", key, _milliseconds(body.ttl)]]
+    return Plan([[b"DEL", key], command, *expire], _done, agreed="a document")
+
+
+def _rehearse(document: bytes) -> None:
+    """Find out that JSON.SET refuses it while the old value is still there."""
+    try:
+        for argv in ([b"JSON.SET", b"", b"$", document], [b"DEL", b""]):
+            lookup(argv).function(_STAGE, argv)
+    except CommandError as error:
+        raise ProblemError("INVALID", error.message) from None
+
+
+@route("PATCH", "/json/{key}")
+def merge_document(key: bytes, query: shapes.WritingPath, body: shapes.Patch) -> Plan[Done]:
+    """Merge a patch into a document, or into what a path matches."""
+    command = [b"JSON.MERGE", key, query.path.encode(), bytes(body.value)]
+    return Plan([command], _done_unless("the path leads nowhere in this document"))
+
+
+@route("DELETE", "/json/{key}")
+def delete_document(key: bytes, query: shapes.WritingPath) -> Plan[Deleted]:
+    """Delete a document, or what a path matches in it."""
+    return Plan([[b"JSON.DEL", key, query.path.encode()]], Deleted)
+
+
+# ---------------------------------------------------------------- counters
+@route("GET", "/counters/{key}", Reading)
+def get_counter(key: bytes) -> Plan[shapes.Number]:
+    """Read a counter."""
+
+    def answer(reply: bytes | None) -> shapes.Number:
+        try:
+            return shapes.Number(parse_int(_found(reply)))
+        except CommandError as error:
+            raise ProblemError("CONFLICT", error.message) from None
+
+    return Plan([[b"GET", key]], answer)
+
+
+@route("POST", "/counters/{key}")
+def increment(key: bytes, body: shapes.Increment) -> Plan[shapes.Number]:
+    """Add to a counter, which begins at 0."""
+    add = [b"INCRBY", key, b"%d" % body.by]
+    if body.ttl is None:
+        return Plan([add], shapes.Number, failure="CONFLICT")
+    begin = [b"SET", key, b"0", b"NX", *_expiry(body.ttl)]
+    return Plan([begin, add], shapes.Number, agreed="a counter's ttl", failure="CONFLICT")
+
+
+# ---------------------------------------------------------------- lists
+@route("GET", "/lists/{key}")
+def get_list(key: bytes, query: shapes.Range) -> Plan[shapes.Values]:
+    """Read a list, or a range of it. One that is not there is empty."""
+    return Plan([[b"LRANGE", key, b"%d" % query.start, b"%d" % query.stop]], _values)
+
+
+@route("POST", "/lists/{key}")
+def push(key: bytes, body: shapes.Push) -> Plan[shapes.Length]:
+    """Add elements to a list."""
+    return Plan([[b"LPUSH" if body.side == "left" else b"RPUSH", key, *map(bytes_of, body.values)]], shapes.Length)
+
+
+@route("POST", "/pop/{key}")
+def pop(key: bytes, body: shapes.Pop) -> Plan[shapes.Values]:
+    """Take elements from a list."""
+    return Plan([[b"LPOP" if body.side == "left" else b"RPOP", key, b"%d" % body.count]], _values)
+
+
+# ---------------------------------------------------------------- expiry
+@route("GET", "/ttl/{key}", Reading)
+def get_ttl(key: bytes) -> Plan[shapes.Ttl]:
+    """Tell how long a key has to live."""
+    return Plan([[b"PTTL", key]], lambda ms: shapes.Ttl(None if _found(ms, missing=-2) < 0 else ms / 1000))
+
+
+@route("POST", "/ttl/{key}")
+def set_ttl(key: bytes, body: shapes.NewTtl) -> Plan[Done]:
+    """Let a key of any type expire."""
+    return Plan([[b"PEXPIRE", key, _milliseconds(body.ttl)]], lambda reply: _done(_found(reply, missing=0)))
+
+
+@route("DELETE", "/ttl/{key}")
+def delete_ttl(key: bytes) -> Plan[Deleted]:
+    """Let a key live for ever."""
+    return Plan([[b"PERSIST", key]], Deleted)
+
+
+# ---------------------------------------------------------------- many keys
+@route("POST", "/batch/get", Reading)
+def get_values(body: shapes.Keys) -> Plan[shapes.Values]:
+    """Read many strings, all at the same moment."""
+    return Plan([[b"MGET", *map(bytes_of, body.keys)]], _values)
+
+
+@route("POST", "/batch/set")
+def set_values(body: shapes.Items) -> Plan[Done]:
+    """Store many strings: all, or none."""
+    return Plan([[b"SET", bytes_of(one.key), bytes_of(one.value), *_expiry(one.ttl)] for one in body.items], _done)
+
+
+@route("POST", "/batch/delete")
+def delete_keys(body: shapes.Keys) -> Plan[Deleted]:
+    """Delete many keys of any type: all, or none."""
+    return Plan([[b"DEL", *map(bytes_of, body.keys)]], Deleted)
+
+
+@route("GET", "/keys")
+def list_keys(query: shapes.Scan) -> Plan[shapes.Page]:
+    """List keys, page by page."""
+
+    def answer(reply: tuple[bytes, list[bytes]]) -> shapes.Page:
+        cursor, keys = reply
+        return shapes.Page([*map(text_of, keys)], None if cursor == b"0" else cursor.decode())
+
+    return Plan(
+        [[b"SCAN", query.cursor.encode(), b"MATCH", query.match.encode(), b"COUNT", b"%d" % query.count]], answer
+    )
+
+
+# ---------------------------------------------------------------- words and replies
+def _milliseconds(seconds: float) -> bytes:
+    return b"%d" % math.ceil(seconds * 1000)
+
+
+def _expiry(seconds: float | None) -> Argv:
+    return [] if seconds is None else [b"PX", _milliseconds(seconds)]
+
+
+def _found(reply: Any, missing: int | None = None) -> Any:
+    if reply == missing:
+        raise ProblemError("NOKEY", "there is no such key")
+    return reply
+
+
+def _done(_reply: object) -> Done:
+    return Done()
+
+
+def _done_unless(why_nil: str) -> Callable[[object], Done]:
+    def answer(reply: object) -> Done:
+        if reply is None:
+            raise ProblemError("CONFLICT", why_nil)
+        return Done()
+
+    return answer
+
+
+def _values(reply: list[bytes | None] | None) -> shapes.Values:
+    return shapes.Values([None if one is None else text_of(one) for one in reply or ()])

@@ -1,0 +1,135 @@
+"""A request's way: may this page ask, which route, who is it, what does it say; then its commands, and the answer.
+
+The body is read only when the user is known. aiohttp's low-level server is used, because its application would route by
+a path that it has tidied up, ask strangers for their bodies, and answer some errors by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from contextlib import closing
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from raftkv import __version__
+from raftkv.config import Settings
+from raftkv.server.api import browsers, reading
+from raftkv.server.api.line import Line
+from raftkv.server.api.openapi import BYTES, JSON, describe
+from raftkv.server.api.problems import ProblemError
+from raftkv.server.api.routes import ROUTES, Route
+from raftkv.server.api.running import log_in, run
+from raftkv.server.connections import Host
+from raftkv.server.http import KEEPALIVE_TIMEOUT_S
+from raftkv.server.telemetry import get_logger
+
+_DESCRIPTION: Final = "/openapi.json"
+_PUBLIC: Final = frozenset({"/", "/health", _DESCRIPTION})
+
+log = get_logger("api")
+
+
+class Api(web.Server):
+    """What answers at ``api_listen``."""
+
+    def __init__(self, settings: Settings) -> None:
+        super().__init__(self._handle, handler_cancellation=True)
+        self._first_settings = settings
+        self.node: Host | None = None
+        """None while it recovers, and when it stops."""
+
+    def __call__(self) -> web.RequestHandler:
+        return _Protocol(
+            self, loop=asyncio.get_running_loop(), keepalive_timeout=KEEPALIVE_TIMEOUT_S,
+            auto_decompress=False,
+            access_log=None,  # type: ignore[arg-type]  # as aiohttp documents it
+        )  # fmt: skip
+
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        headers = dict(browsers.ALWAYS)
+        try:
+            headers |= browsers.admit(request, self._first_settings if self.node is None else self.node.settings)
+            response = await self._answer(request, headers)
+        except ProblemError as error:
+            response = error.response()
+        except Exception:
+            log.exception("api request failed", method=request.method)
+            response = ProblemError("INTERNAL", "the node's log has the details", definite=False).response()
+        response.headers.update(headers)
+        if not request.content.is_eof():  # who waits for 100 Continue would have the next request taken for this body
+            response.force_close()
+        return response
+
+    async def _answer(self, request: web.BaseRequest, headers: dict[str, str]) -> web.Response:
+        path, key, query = reading.target_of(request)
+        methods: Collection[str] = ("GET",) if path in _PUBLIC else ROUTES.get(path, ())
+        if not methods:
+            raise ProblemError("NOROUTE", f"there are {', '.join(ROUTES)}; {_DESCRIPTION} describes them")
+        method = "GET" if request.method == "HEAD" else request.method
+        if method not in methods:
+            allowed = ", ".join(methods)
+            if method == "OPTIONS":
+                return browsers.preflight(allowed)
+            raise ProblemError("METHOD", f"{path} takes {allowed}", headers={"Allow": allowed})
+        if path in _PUBLIC:
+            return _response(describe() if path == _DESCRIPTION else self._health())
+        return _response(await self._serve(request, ROUTES[path][method], key, query, headers))
+
+    async def _serve(
+        self, request: web.BaseRequest, route: Route, key: bytes, query: str, headers: dict[str, str]
+    ) -> object:
+        node = self._serving()
+        if request.transport is None:
+            raise ProblemError("CLOSED", "the client is gone")
+        with closing(Line(node, request.transport)) as line:
+            await log_in(line, reading.credentials_of(request))
+            where = reading.parameters_of(query, route.query)
+            name = reading.idempotency_key_of(request) if route.writes else None
+            body = await reading.body_of(request, route.body, node.settings.api_max_body_bytes)
+            given = {"key": key, "query": where, "body": body}
+            return await run(line, route.plan(**{one: given[one] for one in route.takes}), where, name, headers)
+
+    def _serving(self) -> Host:
+        if self.node is None:
+            raise ProblemError("LOADING", "this node is starting or stopping; ask another one, or try again")
+        return self.node
+
+    def _health(self) -> dict[str, str]:
+        if self._serving().replicator.status().halted:
+            raise ProblemError("MISCONF", "this node has halted; its log says why")
+        return {"status": "ok", "name": "raftkv", "version": __version__, "openapi": _DESCRIPTION}
+
+
+class _Protocol(web.RequestHandler):
+    """One HTTP connection."""
+
+    __slots__ = ()
+
+    def handle_error(
+        self,
+        _request: web.BaseRequest,
+        _status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        """For what aiohttp cannot parse: no exception leaves the handler."""
+        cause = (message or type(exc).__name__).partition(":")[0]  # what follows is the line, perhaps with a password
+        response = ProblemError(
+            "INVALID", f"no HTTP request: {cause}; keys and parameters in a URL are percent-encoded"
+        ).response()
+        response.headers.update(browsers.ALWAYS)
+        response.force_close()
+        return response
+
+    def log_exception(self, *args: object, **kw: object) -> None:
+        """A broken body of a request that was refused: strangers must not be able to fill the log."""
+
+
+def _response(answer: object) -> web.Response:
+    if isinstance(answer, bytes):
+        return web.Response(body=answer, content_type=BYTES)
+    # Without the charset, Windows PowerShell reads Latin-1.
+    return web.Response(body=msgspec.json.encode(answer) + b"\n", content_type=JSON, charset="utf-8")

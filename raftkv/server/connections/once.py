@@ -1,0 +1,49 @@
+"""RAFT.ONCE: an EXEC that leaves a receipt (:mod:`raftkv.machine.receipts`).
+
+Its commands were queued after MULTI, so each has passed the connection's checks like any other.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.commands.registry import Argv, lookup
+from raftkv.errors import CommandError
+from raftkv.machine.receipts import once
+from raftkv.protocol.replies import Reply
+from raftkv.server.clients import GroupTicket
+from raftkv.server.commands.connection import leave_transaction
+from raftkv.server.connections.turns import PENDING, Turns
+
+ONCE: Final = "RAFT.ONCE"
+
+
+def exec_once(connection: Turns, argv: Argv) -> Reply:
+    """RAFT.ONCE name fingerprint."""
+    client, node = connection.client, connection.node
+    queue, failed, watches = client.transaction, client.transaction_failed, bool(client.watches)
+    if queue is None:
+        raise CommandError("RAFT.ONCE without MULTI")
+    leave_transaction(client)
+    if failed:
+        raise CommandError("Transaction discarded because of previous errors.", code="EXECABORT")
+    if client.eventual:
+        raise CommandError("an idempotency key needs the agreement of all nodes, and this database is eventual")
+    if watches or client.tracking is not None:
+        raise CommandError("RAFT.ONCE may answer old replies: it goes with neither WATCH nor CLIENT TRACKING")
+    if any(one.scope != "data" or one.group == "scripting" for one in map(lookup, queue)):
+        raise CommandError("the transaction of RAFT.ONCE may hold data commands only, and no scripts")
+    for queued in queue:  # rights may have changed since
+        node.guard.check(client, lookup(queued), queued)
+
+    def told(result: Reply) -> Reply:
+        if node.account.monitors.clients:
+            node.account.monitors.tell(client, queue)
+        return result
+
+    group = once(
+        client.user.encode(errors="surrogateescape"), argv[1], argv[2], queue, database=client.db, proto=client.proto,
+        window_ms=node.settings.idempotency_window_s * 1000, room=node.settings.idempotency_max_bytes,
+    )  # fmt: skip
+    connection.writer.submit(GroupTicket(group, queue, client.proto, connection.later(lookup(argv), argv, told)))
+    return PENDING

@@ -1,0 +1,106 @@
+"""Clusters that serve data over HTTP, and a client that sends just what it is told."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import socket
+from contextlib import closing, contextmanager
+from typing import NamedTuple
+
+from chaos.cluster import Cluster
+from tests.integration.conftest import end
+from tests.ports import free_layout, free_ports
+
+TIMEOUT_S = 30
+
+
+class Answer(NamedTuple):
+    status: int
+    headers: http.client.HTTPMessage
+    body: bytes
+
+    @classmethod
+    def of(cls, response):
+        return cls(response.status, response.headers, response.read())
+
+    @property
+    def ok(self):
+        assert self.status == 200, self.body
+        return json.loads(self.body)
+
+    @property
+    def problem(self):
+        assert self.headers["Content-Type"] == "application/problem+json", self.body
+        found = json.loads(self.body)
+        assert found["status"] == self.status
+        return found
+
+    @property
+    def refused(self):
+        """Status and code of an error that says that nothing was done."""
+        assert self.problem["definite"] is True, self.body
+        return self.status, self.problem["code"]
+
+
+class Web(NamedTuple):
+    """The API of one node."""
+
+    port: int
+    password: str = ""
+
+    @property
+    def url(self):
+        return f"http://127.0.0.1:{self.port}"
+
+    def connect(self):
+        return closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_S))
+
+    def __call__(self, line, body=None, *, over=None, **headers):
+        """``web("POST /kv/a", {"value": "b"}, idempotency_key="c")``; a header that is None is left out."""
+        headers = {"authorization": f"Bearer {self.password}" if self.password else None} | headers
+        sent = {name.replace("_", "-"): value for name, value in headers.items() if value is not None}
+        with self.connect() as own:
+            connection = over or own
+            connection.request(*line.split(" "), json.dumps(body).encode() if isinstance(body, dict) else body, sent)
+            return Answer.of(connection.getresponse())
+
+    def send(self, data):
+        """Bytes that no library would send."""
+        with socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S) as connection:
+            connection.sendall(data)
+            with http.client.HTTPResponse(connection) as response:
+                response.begin()
+                return Answer.of(response)
+
+
+@contextmanager
+def serving(directory, nodes, **settings):
+    """A cluster that is ready, and the API of each node."""
+    cluster = Cluster(free_layout(nodes, directory), disk_reserve_bytes=0, **settings)
+    webs = [Web(port, cluster.password) for port in free_ports(nodes)]
+    cluster.words = {place: ["--api-listen", f"127.0.0.1:{web.port}"] for place, web in enumerate(webs)}
+    try:
+        cluster.start_all()
+        cluster.wait_ready()
+        yield cluster, webs
+    finally:
+        end(cluster)
+
+
+def ask(cluster, *words, at=0):
+    """Over RESP."""
+    with cluster.connect(at) as connection:
+        return connection.ask(*words)
+
+
+@contextmanager
+def setting(cluster, name, value, at=0):
+    """Changed for a while."""
+    with cluster.connect(at) as connection:
+        _, before = connection.ask("CONFIG", "GET", name)
+        connection.ask("CONFIG", "SET", name, value)
+        try:
+            yield
+        finally:
+            connection.ask("CONFIG", "SET", name, before)
