@@ -60,13 +60,13 @@ class Reads:
 
         with ThreadPoolExecutor(len(asked)) as pool:
             rates = list(pool.map(load, asked))
-        spent = [spent(system.pid(place)).total_s - then for place, then in zip(self._order, before, strict=True)]
+        taken = [spent(system.pid(place)).total_s - then for place, then in zip(self._order, before, strict=True)]
         total = sum(rates)
         reads = total * self._seconds
         own = [
-            f"{1e6 * spent[at] / (rates[asked.index(at)] * self._seconds):.1f}" if at in asked else "-" for at in (0, 1)
+            f"{1e6 * taken[at] / (rates[asked.index(at)] * self._seconds):.1f}" if at in asked else "-" for at in (0, 1)
         ]
-        self._table.add_row(name, mode, f"{total:,.0f}", *own, f"{1e6 * sum(spent) / reads:.1f}")
+        self._table.add_row(name, mode, f"{total:,.0f}", *own, f"{1e6 * sum(taken) / reads:.1f}")
 
 
 def measure_all(directory: Path, seconds: float, pipeline: int, table: Table) -> None:

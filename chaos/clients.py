@@ -74,12 +74,19 @@ class PlainClient:
     """redis-py on one node after the other."""
 
     def __init__(
-        self, addresses: Sequence[str], first: int, stopped: threading.Event, *, database: int = 0, password: str = ""
+        self,
+        addresses: Sequence[str],
+        first: int,
+        stopped: threading.Event,
+        *,
+        database: int = 0,
+        password: str = "",
+        user: str = "",
     ) -> None:
         self._nodes = itertools.cycle([*addresses[first:], *addresses[:first]])
         self._stopped = stopped
         self._database = database
-        self._password = password or None
+        self._user, self._password = user or None, password or None
         self._redis: redis.Redis | None = None
 
     def connect(self) -> None:
@@ -89,7 +96,7 @@ class PlainClient:
         while self._redis is None:
             host, _, port = next(self._nodes).rpartition(":")
             found = redis.Redis(
-                host=host, port=int(port), db=self._database, password=self._password, socket_timeout=REDIS_TIMEOUT_S,
+                host=host, port=int(port), db=self._database, username=self._user, password=self._password, socket_timeout=REDIS_TIMEOUT_S,
                 socket_connect_timeout=1.0, retry=Retry(NoBackoff(), 0), single_connection_client=False, **tls.arguments(),
             )  # fmt: skip
             try:
@@ -173,12 +180,13 @@ class PlainClient:
 class OwnClient:
     """raftkv's client: a connection of its own to the leader, one session."""
 
-    def __init__(self, addresses: Sequence[str], *, database: int = 0, password: str = "") -> None:
+    def __init__(self, addresses: Sequence[str], *, database: int = 0, password: str = "", user: str = "") -> None:
         self._client = RaftKV(
             addresses,
             deadline_s=DEADLINE_S,
             max_connections=1,
             db=database,
+            username=user or None,
             password=password or None,
             **tls.arguments(),
         )

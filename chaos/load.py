@@ -39,6 +39,7 @@ class Load:
     password: str = ""
     prefix: str = ""
     """Of all keys."""
+    user: str = ""
     recorder: Recorder = field(init=False)
     findings: list[str] = field(init=False, default_factory=list)
     """Errors that no client should ever see."""
@@ -76,9 +77,10 @@ class Load:
                 self._stopped,
                 database=database,
                 password=self.password,
+                user=self.user,
             )
             if plain
-            else OwnClient(self.addresses, database=database, password=self.password)
+            else OwnClient(self.addresses, database=database, password=self.password, user=self.user)
         )
         rng = Random(self.seed * 1000 + number)  # noqa: S311 -- reproducible, no secret
         return Session(
@@ -135,7 +137,7 @@ class Load:
         ``eventual``: of those databases, else of the linearizable ones. ``process`` reads (default: the one after all clients).
         """
         database = EVENTUAL_DATABASE if eventual else 0
-        reader = PlainClient([address], 0, threading.Event(), database=database, password=self.password)
+        reader = PlainClient([address], 0, threading.Event(), database=database, password=self.password, user=self.user)
         number = self.clients if process is None else process
         rng = Random(self.seed)  # noqa: S311 -- reproducible, no secret
         last = Session(number, self.clients, reader, rng, self.recorder, self.findings, self._count)
@@ -148,7 +150,9 @@ class Load:
 
     def peek(self, address: str, keys: Sequence[tuple[Model, str]]) -> list[Any]:
         """What eventual databases hold at one node, without a note of it."""
-        reader = PlainClient([address], 0, threading.Event(), database=EVENTUAL_DATABASE, password=self.password)
+        reader = PlainClient(
+            [address], 0, threading.Event(), database=EVENTUAL_DATABASE, password=self.password, user=self.user
+        )
         try:
             return [READS[model].shape(reader.call(*READS[model].words(key))) for model, key in keys]
         finally:

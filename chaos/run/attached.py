@@ -28,24 +28,24 @@ class Attached:
 
     kind: str = "attached"
 
-    def __init__(self, addresses: Sequence[str], password: str = "", toxiproxy: str = "") -> None:
+    def __init__(self, addresses: Sequence[str], password: str = "", toxiproxy: str = "", user: str = "") -> None:
         """Raises ConfigError when none of them answers."""
         self.abilities: frozenset[Ability] = frozenset({"commands", "links"} if toxiproxy else {"commands"})
         self._mesh = Mesh.found(toxiproxy) if toxiproxy else None
         self.addresses: Sequence[str] = list(addresses)
-        self.password = password
+        self.user, self.password = user, password
         self._places = [split_address(one) for one in self.addresses]
         found = [self._fields(place, "node") for place in range(len(self.addresses))]
         if not any(found):
             raise ConfigError(
-                f"no raftkv node answers at {', '.join(self.addresses)}: is it there, and is the password right? Does it need --tls, or other certificates?"
+                f"no raftkv node answers at {', '.join(self.addresses)}: is it there, and are user and password right? Does it need --tls, or other certificates?"
             )
         self.names: Sequence[str] = [
             (one or {}).get("node", address) for one, address in zip(found, self.addresses, strict=True)
         ]
 
     def _fields(self, place: int, *fields: str) -> dict[str, str] | None:
-        return probe.status(self._places[place], *fields, password=self.password)
+        return probe.status(self._places[place], *fields, password=self.password, user=self.user)
 
     @property
     def present(self) -> list[int]:
@@ -75,14 +75,14 @@ class Attached:
         raise NotImplementedError
 
     def leader(self) -> int:
-        return probe.wait_leader(self._places, password=self.password, within_s=CONVERGED_WITHIN_S)
+        return probe.wait_leader(self._places, password=self.password, user=self.user, within_s=CONVERGED_WITHIN_S)
 
     def status(self, place: int) -> dict[str, str] | None:
         return self._fields(place, "role", "term")
 
     def ask(self, place: int, *words: str) -> Any:
         with Connection(*self._places[place], timeout_s=10.0) as connection:
-            connection.greet(password=self.password)
+            connection.greet(password=self.password, user=self.user)
             return connection.ask(*words)
 
     def heal(self) -> None:
@@ -90,7 +90,7 @@ class Attached:
             self._mesh.heal()
 
         def serve() -> bool:
-            return all(probe.serves(one, password=self.password) for one in self._places)
+            return all(probe.serves(one, password=self.password, user=self.user) for one in self._places)
 
         wait_until(serve, "all nodes serve", CONVERGED_WITHIN_S)
 
@@ -111,7 +111,7 @@ class Attached:
 class Containers(Attached):
     """Those of a compose project on this machine, whose services are called n1, n2, ...; and its toxiproxy, if it has one."""
 
-    def __init__(self, project: str, password: str = "") -> None:
+    def __init__(self, project: str, password: str = "", user: str = "") -> None:
         """``project``: its name; empty for the only one. Raises ConfigError."""
         services = _services(project)
         nodes = sorted((name for name in services if NODE.fullmatch(name)), key=lambda name: int(name[1:]))
@@ -125,7 +125,7 @@ class Containers(Attached):
             addresses = [_published(one, CLIENT_PORT) for one in self._containers]
         self._down: set[int] = set()
         self._paused: set[int] = set()
-        super().__init__(addresses, password, toxiproxy)
+        super().__init__(addresses, password, toxiproxy, user)
         self.kind = "compose"
         self.abilities |= {"processes"}
 

@@ -34,6 +34,7 @@ def run(
         typer.Option("--cluster", metavar="dev|compose|HOST:PORT,...", help="dev: nodes of its own. compose: containers that run here, or compose:PROJECT. Or yours."),
     ] = "dev",
     nodes: Annotated[int, typer.Option("--nodes", min=1, max=9, help="Of a cluster of its own.")] = 3,
+    user: Annotated[str, typer.Option("--user", envvar="RAFTKV_USER", help="An admin of your cluster.")] = "",
     password: Annotated[str, typer.Option("--password", "-a", envvar="RAFTKV_PASSWORD", help="Of your cluster.")] = "",
     seed: Annotated[
         int | None, typer.Option("--seed", help="Chooses faults and operations; the run prints it. Default: a new one.")
@@ -62,8 +63,8 @@ def run(
     from raftkv.errors import RaftKVError
 
     wishes = Wishes(
-        workload, nemesis, seconds, concurrency, cluster, nodes, password, seed, toxiproxy, other, on_fault, runs,
-        shlex.join(["raftkv", *sys.argv[1:]]),
+        workload, nemesis, seconds, concurrency, cluster, nodes, user, password, seed, toxiproxy, other, on_fault, runs,
+        _as_typed(password),
     )  # fmt: skip
     try:
         answer = start(wishes)
@@ -153,3 +154,9 @@ def list_() -> None:
         for name, one in found.items():
             print(f"  {name:20}{one.about}")
         print()
+
+
+def _as_typed(password: str) -> str:
+    """The command line for the report, which people pass on."""
+    hidden = {form + password: f"{form}PASSWORD" for form in ("", "-a", "--password=") if password}
+    return shlex.join(["raftkv", *(hidden.get(word, word) for word in sys.argv[1:])])

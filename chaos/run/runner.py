@@ -77,7 +77,7 @@ class Run:
         self._rng = Random(plan.seed)  # noqa: S311 -- reproducible, no secret
         self.load = Load(
             self.target.addresses, plan.clients, plan.seed, plan.directory / "history.jsonl", plan.pause_s,
-            workloads=plan.workloads, password=self.target.password,
+            workloads=plan.workloads, user=self.target.user, password=self.target.password,
             prefix="" if self.target.kind == "dev" else f"chaos:{plan.directory.name}:",
         )  # fmt: skip
 

@@ -38,6 +38,7 @@ class Wishes(NamedTuple):
     clients: int
     cluster: str
     nodes: int
+    user: str
     password: str
     seed: int | None
     toxiproxy: str
@@ -102,9 +103,9 @@ def _attached(wishes: Wishes, nemeses: list[Nemesis]) -> tuple[Target | None, li
         return None, nemeses
     kind, _, project = wishes.cluster.partition(":")
     target = (
-        Containers(project, wishes.password)
+        Containers(project, wishes.password, wishes.user)
         if kind == "compose"
-        else Attached(wishes.cluster.split(","), wishes.password, wishes.toxiproxy)
+        else Attached(wishes.cluster.split(","), wishes.password, wishes.toxiproxy, wishes.user)
     )
     able = [one for one in nemeses if one.needs in target.abilities]
     if nemeses and not able:

@@ -34,7 +34,7 @@ def run(groups: Sequence[str], seconds: float, times: int, runs: Path) -> tuple[
         for seed in range(1, times + 1):
             before = set(runs.glob("*")) if runs.exists() else set()
             command = f"raftkv chaos run --workload all --nemesis {group} --time {seconds:g} --concurrency {CLIENTS} --seed {seed}"
-            start(Wishes("all", group, seconds, CLIENTS, "dev", 3, "", seed, "", "", "", runs, command))
+            start(Wishes("all", group, seconds, CLIENTS, "dev", 3, "", "", seed, "", "", "", runs, command))
             (directory,) = set(runs.glob("*")) - before
             found.append(json.loads((directory / "results.json").read_text("utf-8")))
     answers: set[Answer] = {one["verdict"] for one in found}

@@ -42,6 +42,7 @@ class Target(Protocol):
     names: Sequence[str]
     addresses: Sequence[str]
     """Where clients connect."""
+    user: str
     password: str
 
     @property
@@ -130,7 +131,7 @@ class Processes:
             free_layout(nodes + spares, directory), spares, **{**SMALL, **usual, **eventual, **settings}
         )
         self.names: Sequence[str] = [member.node_id for member in self.cluster.members]
-        self.password = self.cluster.password
+        self.user, self.password = "", self.cluster.password
         self.addresses: Sequence[str] = self.cluster.addresses
         self._other = other
         self._mesh: Mesh | None = None

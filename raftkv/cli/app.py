@@ -155,7 +155,6 @@ def _dev(
         context.with_resource(tls.own_authority(data / "tls"))
     settings = load(config, os.environ, flags)  # a wrong value is told once, before anything starts
     reach = dev.Reach.of(settings, tls.arguments())
-    context.with_resource(tls.to_own_nodes(settings))
     cluster = dev.Cluster(
         members,
         extra=[
@@ -166,7 +165,6 @@ def _dev(
         restart=restart,
         reach=reach,
         api_ports=topology.api_ports(members, api_port),
-        password=settings.requirepass.reveal(),
     )
     raise typer.Exit(cluster.run())
 
@@ -297,6 +295,7 @@ def _bench(
     host: Host = "127.0.0.1",
     port: Annotated[int, typer.Option("--port", "-p", help="Port of any node; the leader's is the fastest.")] = 7379,
     password: Password = "",
+    user: User = "",
     clients: Annotated[int, typer.Option("--clients", "-c", help="Connections.")] = 50,
     pipeline: Annotated[int, typer.Option("--pipeline", "-P", help="Commands in flight on each connection.")] = 1,
     requests: Annotated[int, typer.Option("--requests", "-n", help="Commands of each workload.")] = 100_000,
@@ -316,7 +315,7 @@ def _bench(
     from raftkv.cli import bench, probe
 
     names = [name for name in workloads.split(",") if name]
-    plan = bench.Plan(host, port, names[0] if names else "", clients, pipeline, requests, seconds, size, keyspace, seed, password)  # fmt: skip
+    plan = bench.Plan(host, port, names[0] if names else "", clients, pipeline, requests, seconds, size, keyspace, seed, password, user)  # fmt: skip
     bench.check(plan, names, processes)
     rows = []
     try:
@@ -326,7 +325,7 @@ def _bench(
     except RaftKVError as error:
         print(f"raftkv bench: {error}", file=sys.stderr)
         raise typer.Exit(1) from None
-    status = probe.status((host, port), "fast_path", password=password) or {}
+    status = probe.status((host, port), "fast_path", password=password, user=user) or {}
     print(bench.report(rows, status.get("fast_path", ""), as_json=as_json))
     failed = any(row["errors"] or not row["commands"] for row in rows)
     raise typer.Exit(1 if failed else 0)

@@ -76,6 +76,7 @@ class Plan:
     keyspace: int
     seed: int
     password: str = ""
+    user: str = ""
 
 
 @dataclass(slots=True)
@@ -193,7 +194,7 @@ class _Client(asyncio.Protocol):
 async def _client(load: _Load, context: SSLContext | None) -> None:
     """One client until the work is done: connects, and connects again when it was cut off."""
     loop = asyncio.get_running_loop()
-    greeting = encode(["AUTH", load.plan.password]) if load.plan.password else b""
+    greeting = encode(["AUTH", *filter(None, [load.plan.user]), load.plan.password]) if load.plan.password else b""
     failures = 0
     while failures < RECONNECTS_MAX:
         try:

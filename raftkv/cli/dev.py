@@ -52,7 +52,7 @@ class Running:
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """What the commands that are suggested need for TLS."""
+    """What the commands that are suggested need to get in."""
 
     cli: str = ""
     curl: str = ""
@@ -65,6 +65,8 @@ class Reach:
         cli = "" if settings.tls_clients == "no" else f" --tls{trust}"
         if settings.tls_auth_clients == "yes":
             cli += "".join(f" --{one} {quote(str(client.get(f'ssl_{one}file', 'FILE')))}" for one in ("cert", "key"))
+        if settings.admin_password:
+            cli += " --user admin --pass PASSWORD"
         return cls(cli) if settings.tls_http == "no" else cls(cli, trust, "https")
 
 
@@ -76,7 +78,6 @@ class Cluster:
     extra: list[str] = field(default_factory=list)
     """Further words for every ``raftkv server``."""
     restart: bool = False
-    password: str = ""
     reach: Reach = field(default_factory=Reach)
     api_ports: dict[int, int] = field(default_factory=dict)
     """By the numbers of the members that serve data over HTTP."""
@@ -135,7 +136,6 @@ class Cluster:
     # ------------------------------------------------------------------ ready
     def _wait_ready(self, wake: int) -> bool:
         """Until a leader serves; False when that cannot happen any more or a stop was asked for."""
-        addresses = [member.client for member in self.members]
         began, told = time.monotonic(), False
         while not self.stop_requests:
             if failed := [node for node in self.nodes if not node.alive and node.process.returncode >= 0]:
@@ -145,9 +145,9 @@ class Cluster:
             self._report_ended()
             if not any(node.alive for node in self.nodes):
                 return False
-            leader = probe.leader(addresses, password=self.password)
-            if leader is not None and probe.serves(addresses[leader], password=self.password):
-                self._wait_others(wake, addresses)
+            leader = next((place for place, one in enumerate(self.members) if self._role(one) == "leader"), None)
+            if leader is not None:
+                self._wait_others(wake)
                 self._announce(leader)
                 return True
             if not told and time.monotonic() - began > SLOW_START_S:
@@ -156,17 +156,20 @@ class Cluster:
             self._sleep(wake, READY_POLL_S)
         return False
 
-    def _wait_others(self, wake: int, addresses: list[probe.Address]) -> None:
+    def _role(self, member: Member) -> str | None:
+        return probe.role_if_ready(member.http_port, tls=self.reach.scheme == "https")
+
+    def _wait_others(self, wake: int) -> None:
         """A leader serves; give the others a moment, so that "ready" usually means all of them."""
         deadline = time.monotonic() + OTHERS_GRACE_S
-        waiting = list(addresses)
+        waiting = list(self.members)
         while not self.stop_requests and time.monotonic() < deadline:
-            waiting = [one for one in waiting if not probe.serves(one, password=self.password)]
+            waiting = [one for one in waiting if not self._role(one)]
             if not waiting:
                 return
             self._sleep(wake, READY_POLL_S)
-        for host, port in waiting:
-            say(f"{host}:{port} does not serve yet")
+        for member in waiting:
+            say(f"{LOOPBACK}:{member.client_port} does not serve yet")
 
     def _announce(self, leader: int) -> None:
         first, last, led = self.members[0], self.members[-1], self.members[leader]

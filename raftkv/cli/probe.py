@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import json
+import ssl
 import time
 from collections.abc import Sequence
+from contextlib import closing
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Final
 
 from raftkv.cli.connection import Connection, as_fields
 from raftkv.cli.resp import ErrorText
+from raftkv.cli.topology import LOOPBACK
 from raftkv.errors import RaftKVError
 
 Address = tuple[str, int]
@@ -19,44 +24,60 @@ PROBE_KEY: Final = "raftkv:probe"
 
 
 def status(
-    address: Address, *fields: str, password: str = "", timeout_s: float = ASK_TIMEOUT_S
+    address: Address, *fields: str, password: str = "", user: str = "", timeout_s: float = ASK_TIMEOUT_S
 ) -> dict[str, str] | None:
     """RAFT.STATUS of a node (of ``fields``) as text, or None while it does not answer it."""
     try:
         with Connection(*address, timeout_s=timeout_s) as connection:
-            connection.greet(password=password)
+            connection.greet(password=password, user=user)
             return as_fields(connection.call("RAFT.STATUS", *fields))
     except (OSError, RaftKVError, ValueError):
         return None
 
 
-def serves(address: Address, *, password: str = "", timeout_s: float = ASK_TIMEOUT_S) -> bool:
+def serves(address: Address, *, password: str = "", user: str = "", timeout_s: float = ASK_TIMEOUT_S) -> bool:
     """Whether a node answers a linearizable read."""
     try:
         with Connection(*address, timeout_s=timeout_s) as connection:
-            connection.greet(password=password)
+            connection.greet(password=password, user=user)
             return not isinstance(connection.call("GET", PROBE_KEY), ErrorText)
     except (OSError, RaftKVError):
         return False
 
 
-def leader(addresses: Sequence[Address], *, password: str = "") -> int | None:
+def leader(addresses: Sequence[Address], *, password: str = "", user: str = "") -> int | None:
     """Place in ``addresses`` of the node that says it leads, in the highest term if several do; else None."""
     best: tuple[int, int] | None = None
     for place, address in enumerate(addresses):
-        found = status(address, password=password)
+        found = status(address, password=password, user=user)
         if found is not None and found.get("role") == "leader":
             best = max(best or (-1, -1), (int(found.get("term", "0")), place))
     return None if best is None else best[1]
 
 
-def wait_leader(addresses: Sequence[Address], *, password: str = "", within_s: float = 30.0) -> int:
+def wait_leader(addresses: Sequence[Address], *, password: str = "", user: str = "", within_s: float = 30.0) -> int:
     """Place of a leader that answers a linearizable read. Raises TimeoutError after ``within_s``."""
     deadline = time.monotonic() + within_s
     while True:
-        place = leader(addresses, password=password)
-        if place is not None and serves(addresses[place], password=password):
+        place = leader(addresses, password=password, user=user)
+        if place is not None and serves(addresses[place], password=password, user=user):
             return place
         if time.monotonic() > deadline:
             raise TimeoutError(f"no leader served within {within_s:g} s")
         time.sleep(POLL_S)
+
+
+def role_if_ready(http_port: int, *, tls: bool) -> str | None:
+    """Of a node that was started on this machine. ``/ready`` asks for no password, and none is sent."""
+    connection = HTTPConnection(LOOPBACK, http_port, timeout=ASK_TIMEOUT_S)
+    if tls:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # its certificate may have any name
+        connection = HTTPSConnection(LOOPBACK, http_port, timeout=ASK_TIMEOUT_S, context=context)
+    try:
+        with closing(connection):
+            connection.request("GET", "/ready")
+            answer = connection.getresponse()
+            return str(json.load(answer)["role"]) if answer.status == 200 else None
+    except (OSError, HTTPException, ValueError):
+        return None

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.config import SETTINGS, Settings
+from raftkv.config import SETTINGS
 from raftkv.config_values import YesNo
 from raftkv.errors import ConfigError
 
@@ -55,16 +55,6 @@ def context() -> SSLContext | None:
 def chosen(**options: object) -> Iterator[None]:
     """Within it these hold, by the names of their flags."""
     with _environment({PREFIX + name.upper(): str(value) for name, value in options.items()}):
-        yield
-
-
-@contextmanager
-def to_own_nodes(settings: Settings) -> Iterator[None]:
-    """Reach nodes that this process has started on loopback, whatever names their certificate has."""
-    options: dict[str, object] = {**_NOTHING, "insecure": settings.tls_clients == "yes"}
-    if settings.tls_auth_clients == "yes":
-        options |= {"cert": settings.tls_cert_file, "key": settings.tls_key_file}
-    with chosen(**options):
         yield
 
 

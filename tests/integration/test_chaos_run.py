@@ -67,16 +67,20 @@ def test_one_command_gives_a_verdict_on_a_cluster_of_its_own(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_cluster_that_is_there_is_used_and_hooks_are_told_of_faults(shared_cluster, tmp_path):
+def test_a_cluster_that_is_there_is_used_and_hooks_are_told_of_faults(cluster, tmp_path):
+    with cluster.connect(0) as connection:
+        connection.ask("ACL", "SETUSER", "ops", "on", ">chosen", "role:admin")
+        connection.ask("ACL", "SETUSER", "default", "off")
     hook = 'echo "$CHAOS_PHASE $CHAOS_FAULT" >> faults.txt'
     done = chaos(
-        "run", "--cluster", ",".join(shared_cluster.addresses), "--nemesis", "transfer,snapshots", "--workload", "append,bank,lock",
-        "--time", "6", "--concurrency", "9", "--on-fault", hook, cwd=tmp_path,
+        "run", "--cluster", ",".join(cluster.addresses), "--nemesis", "transfer,snapshots", "--workload", "append,bank,lock",
+        "--time", "6", "--concurrency", "9", "--on-fault", hook, "--user", "ops", "--password", "chosen", cwd=tmp_path,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     _, found = results(tmp_path / "runs")
     assert found["cluster"]["kind"] == "attached"
     assert found["verdict"] == "ok"
+    assert not any(b"--password chosen" in one.read_bytes() for one in (tmp_path / "runs").rglob("*") if one.is_file())
     assert f"begin {found['faults'][0]['name']}" in (tmp_path / "faults.txt").read_text()
 
 

@@ -106,6 +106,7 @@ def test_ready_means_that_every_address_serves_and_a_second_run_finds_the_data(s
     assert call(third, "GET", "greeting") == b"hello"
     for member in dev.members:
         assert dev.said(member.node_id, *(f"127.0.0.1:{port}" for port in member.ports))
+    call(first, "ACL", "SETUSER", "default", ">not known to dev")
     pids = dev.pids()
     assert len(set(pids)) == 3
     assert dev.stop() == 0
@@ -114,7 +115,9 @@ def test_ready_means_that_every_address_serves_and_a_second_run_finds_the_data(s
     assert dev.said("all stopped")
 
     again = start()
-    assert call(again.members[2], "GET", "greeting") == b"hello"
+    with Connection(*third.client, timeout_s=10) as connection:
+        connection.greet(password="not known to dev")
+        assert connection.ask("GET", "greeting") == b"hello"
     assert again.stop(signal.SIGTERM) == 0
 
 
