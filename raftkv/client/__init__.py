@@ -6,7 +6,9 @@ with RaftKV(["127.0.0.1:7379"], decode_responses=True) as client:
 
 from raftkv.client.asyncio_client import AsyncPipeline, AsyncRaftKV, AsyncTransaction
 from raftkv.client.blocking import Pipeline, RaftKV, Transaction
-from raftkv.client.changes import AsyncChanges, Changes
+from raftkv.client.bolt import AsyncBoltClient, BoltClient
+from raftkv.client.changes import AsyncChanges, AsyncMessages, Changes, Messages
+from raftkv.client.diskdb import DiskDB, DiskDBError, TypeMismatchError
 from raftkv.client.errors import (
     ClosedError,
     ConnectionLostError,
@@ -16,21 +18,30 @@ from raftkv.client.errors import (
     WatchError,
 )
 from raftkv.client.following import Change
+from raftkv.client.subscribing import Message
 
 __all__ = [
+    "AsyncBoltClient",
     "AsyncChanges",
+    "AsyncMessages",
     "AsyncPipeline",
     "AsyncRaftKV",
     "AsyncTransaction",
+    "BoltClient",
     "Change",
     "Changes",
     "ClosedError",
     "ConnectionLostError",
+    "DiskDB",
+    "DiskDBError",
+    "Message",
+    "Messages",
     "Pipeline",
     "RaftKV",
     "ResponseError",
     "SessionExpiredError",
     "TlsError",
     "Transaction",
+    "TypeMismatchError",
     "WatchError",
 ]

@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Seque
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
-from raftkv.client.base import Batch, ClientOptions, make_policy, result_of, single
-from raftkv.client.changes import AsyncChanges
+from raftkv.client.base import Batch, ClientOptions, make_policy, options_of, result_of, single
+from raftkv.client.changes import AsyncChanges, AsyncMessages
 from raftkv.client.commands import T
 from raftkv.client.errors import ConnectionLostError, WatchError
-from raftkv.client.policy import Effect, Exchange, Kind, Options, Outcome, Policy, Request
+from raftkv.client.policy import Effect, Exchange, Kind, Outcome, Policy, Request
 from raftkv.client.streams import Connection, Pool
 from raftkv.client.twins import AsyncCommands, PipelineCommands
 from raftkv.client.words import Shape, Word, to_bytes
@@ -32,7 +32,7 @@ class AsyncRaftKV(AsyncCommands[T]):
     @overload
     def __init__(
         self: AsyncRaftKV[bytes],
-        nodes: Sequence[str],
+        nodes: Sequence[str] | None = None,
         *,
         decode_responses: Literal[False] = False,
         **options: Unpack[ClientOptions],
@@ -40,19 +40,29 @@ class AsyncRaftKV(AsyncCommands[T]):
     @overload
     def __init__(
         self: AsyncRaftKV[str],
-        nodes: Sequence[str],
+        nodes: Sequence[str] | None = None,
         *,
         decode_responses: Literal[True],
         **options: Unpack[ClientOptions],
     ) -> None: ...
 
     def __init__(
-        self, nodes: Sequence[str], *, decode_responses: bool = False, **options: Unpack[ClientOptions]
+        self, nodes: Sequence[str] | None = None, *, decode_responses: bool = False, **options: Unpack[ClientOptions]
     ) -> None:
-        """Connects at the first command. ``options``: see :class:`raftkv.client.policy.Options`."""
-        self._policy = make_policy(Options(tuple(nodes), **options))
+        """Connects at the first command. ``options``: see :class:`raftkv.client.base.ClientOptions`."""
+        self._policy = make_policy(options_of(nodes, options))
         self._pool = Pool(self._policy)
         self._decode = decode_responses
+
+    @classmethod
+    def cluster(cls, nodes: Sequence[str], **options: Any) -> Self:
+        """The same as the constructor: every client finds the whole cluster from any of its nodes."""
+        return cls(nodes, **options)
+
+    async def connect(self) -> Self:
+        """Connect now, so that a wrong address or password is an error here and not at the first command."""
+        await self.ping()
+        return self
 
     async def execute(self, *words: Word) -> Any:
         """Any command, as words; the reply as the protocol has it."""
@@ -106,6 +116,13 @@ class AsyncRaftKV(AsyncCommands[T]):
         ``async with client.changes(prefix="config:") as changes: async for change in changes: ...``
         """
         return AsyncChanges(self._policy, keys, prefix, after, decode=self._decode)
+
+    def subscribe(self, *channels: Word) -> AsyncMessages[T]:
+        """What is published to these channels. If the node fails another is asked, and messages in between are lost.
+
+        ``async with client.subscribe("news") as messages: async for message in messages: ...``
+        """
+        return AsyncMessages(self._policy, channels, decode=self._decode)
 
     async def token(self) -> int:
         """A token for :meth:`read_after`, of any client: it covers all that was acknowledged before."""

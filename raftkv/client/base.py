@@ -18,6 +18,9 @@ from raftkv.errors import RaftKVError
 class ClientOptions(TlsArguments, total=False):
     """The keyword arguments of a client; what they mean is said at :class:`raftkv.client.policy.Options`."""
 
+    host: str
+    port: int
+    """With ``host``: one node, in place of a list. Either may be left out: 127.0.0.1, 7379."""
     deadline_s: float
     attempt_timeout_s: float
     username: str | None
@@ -26,6 +29,17 @@ class ClientOptions(TlsArguments, total=False):
     client_name: str
     max_connections: int
     reads: str
+
+
+def options_of(nodes: Sequence[str] | None, given: ClientOptions) -> Options:
+    """From the arguments of a client. Raises ValueError."""
+    rest: dict[str, Any] = dict(given)
+    if nodes is None:
+        host, port = rest.pop("host", "127.0.0.1").strip("[]"), rest.pop("port", 7379)
+        nodes = [f"[{host}]:{port}" if ":" in host else f"{host}:{port}"]
+    elif isinstance(nodes, str) or "host" in rest or "port" in rest:
+        raise ValueError('nodes: give either a list, as ["127.0.0.1:7379"], or host= and port=')
+    return Options(tuple(nodes), **rest)
 
 
 def make_policy(options: Options) -> Policy:

@@ -1,4 +1,4 @@
-"""Iterators over changes, blocking and asyncio. Each has a connection of its own, and serves one thread or task."""
+"""Iterators over changes and messages, blocking and asyncio. Each has its own connection, for one thread or task."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Self
 from raftkv.client import sockets, streams
 from raftkv.client.commands import T
 from raftkv.client.following import Change, Following
+from raftkv.client.listening import Listening, News
+from raftkv.client.subscribing import Message, Subscribing
 from raftkv.errors import RaftKVError
 
 
-class Changes(Following[T]):
-    """See :meth:`raftkv.client.RaftKV.changes`."""
-
+class _Blocking(Listening[News]):
     _connection: sockets.Connection | None
 
     def __enter__(self) -> Self:
@@ -28,7 +28,7 @@ class Changes(Following[T]):
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Change[T]:
+    def __next__(self) -> News:
         while not self._arrived:
             self._step()
         return self._take()
@@ -36,7 +36,7 @@ class Changes(Following[T]):
     def _step(self) -> None:
         if self._failure is not None:
             raise self._failure
-        until, payload = time.monotonic() + self._silence_s, b""
+        until, payload = time.monotonic() + self._silence_s, self._go_on()
         try:
             if self._connection is None:
                 payload = self._begin()
@@ -46,8 +46,8 @@ class Changes(Following[T]):
             time.sleep(self._lost(error))
 
 
-class AsyncChanges(Following[T]):
-    """See :meth:`raftkv.client.AsyncRaftKV.changes`. A wait that is cancelled loses nothing."""
+class _Awaiting(Listening[News]):
+    """A wait that is cancelled loses nothing."""
 
     _connection: streams.Connection | None
 
@@ -62,7 +62,7 @@ class AsyncChanges(Following[T]):
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Change[T]:
+    async def __anext__(self) -> News:
         while not self._arrived:
             await self._step()
         return self._take()
@@ -70,7 +70,7 @@ class AsyncChanges(Following[T]):
     async def _step(self) -> None:
         if self._failure is not None:
             raise self._failure
-        until, payload = asyncio.get_running_loop().time() + self._silence_s, b""
+        until, payload = asyncio.get_running_loop().time() + self._silence_s, self._go_on()
         try:
             if self._connection is None:
                 payload = self._begin()
@@ -78,3 +78,19 @@ class AsyncChanges(Following[T]):
             self._hear(await self._connection.listen(payload, until))
         except RaftKVError as error:
             await asyncio.sleep(self._lost(error))
+
+
+class Changes(_Blocking[Change[T]], Following[T]):
+    """See :meth:`raftkv.client.RaftKV.changes`."""
+
+
+class AsyncChanges(_Awaiting[Change[T]], Following[T]):
+    """See :meth:`raftkv.client.AsyncRaftKV.changes`."""
+
+
+class Messages(_Blocking[Message[T]], Subscribing[T]):
+    """See :meth:`raftkv.client.RaftKV.subscribe`."""
+
+
+class AsyncMessages(_Awaiting[Message[T]], Subscribing[T]):
+    """See :meth:`raftkv.client.AsyncRaftKV.subscribe`."""

@@ -69,7 +69,8 @@ def kind_of(argv: Sequence[bytes]) -> Kind:
     if name in BOUND_TO_CONNECTION or (name == b"CLIENT" and argv[1:2] and argv[1].upper() in {b"REPLY", b"SETNAME"}):
         raise CommandError(
             f"{name.decode('ascii', 'replace')} belongs to one connection, and this client has a pool of them; use the "
-            "client's arguments (username, password, db, client_name), pipeline(transaction=True), transaction() or changes()"
+            "client's arguments (username, password, db, client_name), pipeline(transaction=True), transaction(), "
+            "changes() or subscribe()"
         )
     return Kind.OTHER
 

@@ -29,8 +29,11 @@ VALUES = {
     "first": 0, "second": 1, "patterns": "x*", "members": ["a", "b"], "bit": 1, "mode": "BIT", "operation": "AND",
     "encoding": "u8", "sources": "b", "by": "w_*", "get": ["a", "b"], "store": "d", "place1": "a", "place2": "b", "longitude": 1.5, "latitude": 2.5, "radius": 5, "width": 3, "height": 4,
     "unit": "km", "sort": "ASC",
+    "id": "1-1", "ids": "1-1", "minid": "1-1", "groupname": "g", "consumername": "c", "streams": {"a": 0, "b": 1}, "block": 5,
+    "entries_read": 2, "channel": "c", "message": "m",
 }  # fmt: skip
 OF = {
+    ("xadd", "fields"): {"f": 1},
     ("setbit", "value"): 1,
     ("geoadd", "values"): (1.5, 2.5, "a"),
     ("bitfield_ro", "items"): [("i4", "#1")],
@@ -48,6 +51,7 @@ OTHERWISE = {
 """Not one command each, or with options that only go together."""
 LEFT_OUT = {
     "groups", "score_cast_func", "shard_hint", "ifeq", "ifne", "ifdeq", "ifdne", "no_values", "idx", "minmatchlen", "withmatchlen", "use_rev", "withscore",
+    "ref_policy", "idmpauto", "idmp", "max_count", "max_size", "claim_min_idle_time",
 }  # fmt: skip
 """Of later Redis versions, or about the reply only."""
 SAME = (

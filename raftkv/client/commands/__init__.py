@@ -11,6 +11,7 @@ from raftkv.client.commands.lists import ListCommands
 from raftkv.client.commands.redis_py import accept
 from raftkv.client.commands.server import ServerCommands
 from raftkv.client.commands.sets import SetCommands
+from raftkv.client.commands.streams import StreamCommands
 from raftkv.client.commands.strings import StringCommands
 from raftkv.client.commands.users import UserCommands
 from raftkv.client.commands.zranges import SortedSetRangeCommands
@@ -27,6 +28,7 @@ class Commands(
     ListCommands[T],
     SetCommands[T],
     HashCommands[T],
+    StreamCommands[T],
     SortedSetCommands[T],
     SortedSetRangeCommands[T],
     ServerCommands[T],

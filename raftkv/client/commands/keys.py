@@ -30,9 +30,9 @@ class KeyCommands(Caller[T]):
         """Delete keys; how many there were."""
         return self._call("DEL", *keys)
 
-    def mdel(self, *keys: Word) -> int:
+    def mdel(self, *keys: Words) -> int:
         """Delete keys; how many there were."""
-        return self._call("MDEL", *keys)
+        return self._call("MDEL", *each(keys))
 
     def unlink(self, *keys: Word) -> int:
         """As :meth:`delete`."""

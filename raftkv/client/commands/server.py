@@ -21,6 +21,10 @@ class ServerCommands(Caller[T]):
         """``message``."""
         return self._call("ECHO", message)
 
+    def publish(self, channel: Word, message: Word) -> int:
+        """Send a message, at most once; to how many subscribers."""
+        return self._call("PUBLISH", channel, message)
+
     def time(self) -> tuple[int, int]:
         """The server's time: seconds since the epoch, and microseconds."""
         return self._call("TIME", shape=_time)

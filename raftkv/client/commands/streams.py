@@ -1,0 +1,97 @@
+# mypy: disable-error-code="no-any-return"
+# Reason: the protocol decides the type of a reply; tests/integration/test_client_streams.py pins each method to what it declares.
+# ruff: noqa: A002 -- redis-py's names for arguments
+"""Streams and their consumer groups. The arguments have redis-py's names and order."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from raftkv.client.commands.caller import Caller, T, flags, option
+from raftkv.client.words import Word, done, of_items
+
+
+class StreamCommands(Caller[T]):
+    """An entry is ``(id, fields)``. One that was deleted while it was pending has no fields."""
+
+    def xadd(
+        self, name: Word, fields: Mapping[Any, Word], id: Word = "*", maxlen: int | None = None,
+        approximate: bool = True, nomkstream: bool = False, minid: Word | None = None, limit: int | None = None,
+    ) -> T | None:  # fmt: skip
+        """Append an entry, and trim as :meth:`xtrim` does; its id, or None when ``nomkstream`` forbade it."""
+        trimming = _trimming(maxlen, minid, limit, approximate=approximate)
+        return self._call("XADD", name, *flags(nomkstream=nomkstream), *trimming, id, *of_items(fields))
+
+    def xlen(self, name: Word) -> int:
+        """Number of entries."""
+        return self._call("XLEN", name)
+
+    def xrange(
+        self, name: Word, min: Word = "-", max: Word = "+", count: int | None = None
+    ) -> list[tuple[T, dict[T, T]]]:
+        """Entries between two ids, both included, oldest first."""
+        return self._call("XRANGE", name, min, max, *option("COUNT", count), shape=_entries)
+
+    def xrevrange(
+        self, name: Word, max: Word = "+", min: Word = "-", count: int | None = None
+    ) -> list[tuple[T, dict[T, T]]]:
+        """As :meth:`xrange`, newest first."""
+        return self._call("XREVRANGE", name, max, min, *option("COUNT", count), shape=_entries)
+
+    def xdel(self, name: Word, *ids: Word) -> int:
+        """Delete entries; how many there were."""
+        return self._call("XDEL", name, *ids)
+
+    def xtrim(
+        self, name: Word, maxlen: int | None = None, approximate: bool = True, minid: Word | None = None,
+        limit: int | None = None,
+    ) -> int:  # fmt: skip
+        """Delete the oldest entries, down to a length or an id (``approximate``: some more may stay); how many."""
+        return self._call("XTRIM", name, *_trimming(maxlen, minid, limit, approximate=approximate))
+
+    def xread(
+        self, streams: Mapping[Any, Word], count: int | None = None, block: int | None = None
+    ) -> list[tuple[T, list[tuple[T, dict[T, T]]]]]:
+        """Each stream that has entries after its given id, with them. Waits ``block`` milliseconds for one."""
+        return self._call("XREAD", *_reading(streams, count, block), shape=_by_stream)
+
+    def xgroup_create(
+        self, name: Word, groupname: Word, id: Word = "$", mkstream: bool = False, entries_read: int | None = None
+    ) -> bool:
+        """Make a consumer group that gets the entries after ``id``."""
+        options = [*flags(mkstream=mkstream), *option("ENTRIESREAD", entries_read)]
+        return self._call("XGROUP", "CREATE", name, groupname, id, *options, shape=done)
+
+    def xgroup_destroy(self, name: Word, groupname: Word) -> bool:
+        """Delete a consumer group; whether there was one."""
+        return self._call("XGROUP", "DESTROY", name, groupname, shape=bool)
+
+    def xreadgroup(
+        self, groupname: Word, consumername: Word, streams: Mapping[Any, Word], count: int | None = None,
+        block: int | None = None, noack: bool = False,
+    ) -> list[tuple[T, list[tuple[T, dict[T, T]]]]]:  # fmt: skip
+        """As :meth:`xread`: after ``">"`` what nobody of the group got, after an id what this consumer has pending."""
+        words = [groupname, consumername, *flags(noack=noack), *_reading(streams, count, block)]
+        return self._call("XREADGROUP", "GROUP", *words, shape=_by_stream)
+
+    def xack(self, name: Word, groupname: Word, *ids: Word) -> int:
+        """These entries are dealt with; how many were pending."""
+        return self._call("XACK", name, groupname, *ids)
+
+
+def _trimming(maxlen: int | None, minid: Word | None, limit: int | None, *, approximate: bool) -> list[Word]:
+    about = ["~"] if approximate else []
+    return [*option("MAXLEN", *about, maxlen), *option("MINID", *about, minid), *option("LIMIT", limit)]
+
+
+def _reading(streams: Mapping[Any, Word], count: int | None, block: int | None) -> list[Word]:
+    return [*option("COUNT", count), *option("BLOCK", block), "STREAMS", *streams, *streams.values()]
+
+
+def _entries(reply: list[Any] | None) -> list[tuple[Any, dict[Any, Any]]]:
+    return [(at, dict(zip(flat[::2], flat[1::2], strict=True)) if flat else {}) for at, flat in reply or ()]
+
+
+def _by_stream(reply: dict[Any, Any] | None) -> list[tuple[Any, Any]]:
+    return [(name, _entries(entries)) for name, entries in (reply or {}).items()]
