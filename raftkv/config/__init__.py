@@ -5,6 +5,7 @@ A setting that is unknown or has a value outside what is allowed stops the start
 """
 
 from raftkv.config.declared import CLUSTER_WIDE, SETTINGS, Setting
+from raftkv.config.other_names import FLAGS as OTHER_FLAGS
 from raftkv.config.redis_names import WITHOUT_EFFECT
 from raftkv.config.settings import PEER_PORT_OFFSET, Settings, change, change_all, settings_table, view
 from raftkv.config.sources import load
@@ -13,6 +14,7 @@ from raftkv.errors import ConfigError
 
 __all__ = [
     "CLUSTER_WIDE",
+    "OTHER_FLAGS",
     "PEER_PORT_OFFSET",
     "SETTINGS",
     "WITHOUT_EFFECT",

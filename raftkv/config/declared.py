@@ -459,6 +459,15 @@ class Declared:
         "info", Choice(("debug", "info", "warning", "error")), "Least severe messages that are logged.", runtime=True
     )
     logformat: Literal["text", "json"] = _setting("text", Choice(("text", "json")), "Form of the log lines.")
+    logfile: Path | None = _setting(
+        None, Location(optional=True), "File for the log lines, in place of standard error. Give each node its own."
+    )
+    logfile_rotation: Literal["daily", "hourly", "size", "none"] = _setting(
+        "daily", Choice(("daily", "hourly", "size", "none")),
+        "When a new logfile begins: at logfile_bytes and with each day or hour (UTC), at logfile_bytes only, or never.",
+    )  # fmt: skip
+    logfile_bytes: int = _setting(100 * MIB, Size(MIB, 1024 * GIB), "Size at which a new logfile begins.")
+    logfile_keep: int = _setting(14, Integer(1, 100_000), "Earlier logfiles that are kept; older ones are deleted.")
 
 
 GROUPS: Final = {

@@ -6,30 +6,21 @@ import difflib
 import re
 import tomllib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from raftkv.config.declared import ENVIRONMENT_PREFIX, SETTINGS
+from raftkv.config.other_names import FLAGS, NAMES, TABLES, Given, give, keys_of, translate
 from raftkv.config.settings import ConflictError, Settings, refusal
 from raftkv.errors import ConfigError
 from raftkv.saved_text import read_text
 
 _NOT_SETTINGS: Final = re.compile(
-    r"RAFTKV_((CONFIG|FAST_PATH|PORT)=|(\w+_)?(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT_[0-9]+_\w+=|PORT=(tcp|udp|sctp)://))"
+    r"RAFTKV_((CONFIG|FAST_PATH|HOST|PORT|USER|PASSWORD)=|(\w+_)?(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT_[0-9]+_\w+=|PORT=(tcp|udp|sctp)://))"
 )
-"""``RAFTKV_CONFIG`` names the file itself, ``RAFTKV_FAST_PATH`` is read by :mod:`raftkv.fast`. The others are what Kubernetes
-puts into each pod for a Service called raftkv, or raftkv-client."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Given:
-    """A raw value and where it came from."""
-
-    value: object
-    source: str
-    rank: int
-    """0 file, 1 environment, 2 flag."""
+"""``RAFTKV_CONFIG`` names the file itself, ``RAFTKV_FAST_PATH`` is read by :mod:`raftkv.fast`. Host, port, user and
+password tell the command line whom to ask. The others are what Kubernetes puts into each pod for a Service called
+raftkv, or raftkv-client."""
 
 
 def load(file: Path | None, env: Mapping[str, str], flags: Mapping[str, object]) -> Settings:
@@ -37,11 +28,12 @@ def load(file: Path | None, env: Mapping[str, str], flags: Mapping[str, object])
 
     Raises ConfigError that names the setting, its source, its value (never a secret's) and what is allowed.
     """
-    given: dict[str, _Given] = {}
+    given: dict[str, Given] = {}
     if file is not None:
         given |= _from_file(file)
     given |= _from_environment(env)
     given |= _from_flags(flags)
+    given = translate(given)
     _read_secret_files(given)
     values = {}
     for name, one in given.items():
@@ -58,7 +50,7 @@ def load(file: Path | None, env: Mapping[str, str], flags: Mapping[str, object])
         raise ConfigError(msg) from None
 
 
-def _from_file(file: Path) -> dict[str, _Given]:
+def _from_file(file: Path) -> dict[str, Given]:
     try:
         text = read_text(file)
         content = tomllib.loads(text)
@@ -68,45 +60,55 @@ def _from_file(file: Path) -> dict[str, _Given]:
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         msg = f"{file} is not valid TOML: {error}"
         raise ConfigError(msg) from None
-    given = {}
+    given: dict[str, Given] = {}
     for name, value in content.items():
-        source = f"{file}:{_line_of(text, name)}"
-        if name not in SETTINGS:
-            raise _unknown(name, source, list(SETTINGS))
-        given[name] = _Given(value, source, 0)
+        line = _line_of(text, name)
+        if name in SETTINGS or name in NAMES:
+            give(given, name, Given(value, f"{file}:{line}", 0))
+        elif not isinstance(value, dict):
+            raise _unknown(name, f"{file}:{line}", list(SETTINGS))
+        elif name not in TABLES:
+            raise ConfigError(f"unknown table [{name}] in {file}:{line}; settings may stand in: {', '.join(TABLES)}")
+        else:
+            known = keys_of(name)
+            for key, inner in value.items():
+                source = f"{file}:{_line_of(text, key, line)}"
+                if key not in known:
+                    raise _unknown(key, f"[{name}] of {source}", sorted(known))
+                give(given, known[key], Given(inner, source, 0))
     return given
 
 
-def _line_of(text: str, name: str) -> int:
-    """The first line that looks as if it set ``name``: tomllib does not tell where a key stood."""
-    pattern = re.compile(rf"""\s*(\[\s*)?["']?{re.escape(name)}["']?\s*[]=.]""")
-    lines = text.splitlines()
-    return next((number for number, line in enumerate(lines, 1) if pattern.match(line)), 1)
+def _line_of(text: str, name: str, first: int = 1) -> int:
+    """The next line from ``first`` on that looks as if it set ``name``: tomllib does not tell where a key stood."""
+    pattern = re.compile(rf"""\s*(\[\s*)?(\w+\.)?["']?{re.escape(name)}["']?\s*[]=.]""")
+    lines = text.splitlines()[first - 1 :]
+    return next((number for number, line in enumerate(lines, first) if pattern.match(line)), first)
 
 
-def _from_environment(env: Mapping[str, str]) -> dict[str, _Given]:
-    by_env = {one.env: one.name for one in SETTINGS.values()}
+def _from_environment(env: Mapping[str, str]) -> dict[str, Given]:
+    by_env = {ENVIRONMENT_PREFIX + name.upper(): name for name in (*SETTINGS, *NAMES)}
     given = {}
     for variable in sorted(env):
         if not variable.startswith(ENVIRONMENT_PREFIX) or _NOT_SETTINGS.match(f"{variable}={env[variable]}"):
             continue
         if variable not in by_env:
-            raise _unknown(variable, "the environment", list(by_env))
-        given[by_env[variable]] = _Given(env[variable], f"environment variable {variable}", 1)
+            raise _unknown(variable, "the environment", [one.env for one in SETTINGS.values()])
+        given[by_env[variable]] = Given(env[variable], f"environment variable {variable}", 1)
     return given
 
 
-def _from_flags(flags: Mapping[str, object]) -> dict[str, _Given]:
+def _from_flags(flags: Mapping[str, object]) -> dict[str, Given]:
     given = {}
     for name, value in flags.items():
-        if name not in SETTINGS:
+        if name not in SETTINGS and name not in FLAGS:
             raise _unknown(name, "the command line", list(SETTINGS))
         if value is not None:
-            given[name] = _Given(value, f"flag {SETTINGS[name].flag}", 2)
+            given[name] = Given(value, f"flag {FLAGS[name][0] if name in FLAGS else SETTINGS[name].flag}", 2)
     return given
 
 
-def _read_secret_files(given: dict[str, _Given]) -> None:
+def _read_secret_files(given: dict[str, Given]) -> None:
     """Put what ``..._file`` names in the place of the secret, unless a stronger source gives the secret itself."""
     for name in [one.name for one in SETTINGS.values() if one.secret]:
         reference, direct = given.get(f"{name}_file"), given.get(name)
@@ -124,7 +126,7 @@ def _read_secret_files(given: dict[str, _Given]) -> None:
             msg = f"{name}_file: cannot read {reference.value} ({reference.source}): {why}"
             raise ConfigError(msg) from None
         source = f"file {reference.value}, named by {reference.source}"
-        given[name] = _Given(text.removesuffix("\n").removesuffix("\r"), source, reference.rank)
+        given[name] = Given(text.removesuffix("\n").removesuffix("\r"), source, reference.rank)
         if not given[name].value:
             msg = f"{name}_file: {reference.value} ({reference.source}) is empty"
             raise ConfigError(msg)

@@ -122,6 +122,10 @@ class Node(Protocol):
         """A picture of the counters."""
         ...
 
+    def metrics_text(self) -> str:
+        """What ``/metrics`` answers."""
+        ...
+
     def reset_statistics(self) -> None:
         """CONFIG RESETSTAT."""
         ...

@@ -24,7 +24,7 @@ from raftkv.server.commands.sentinel import tell_of_master
 from raftkv.server.connections import Connection, Door, Feeder, Inlet, Routing
 from raftkv.server.disk import Backups, Disk, DiskCare, DiskState, Replay, Saves, end_soon, make_archiver
 from raftkv.server.feed import Feed, Past
-from raftkv.server.http import HttpServer, make_app
+from raftkv.server.http import HttpServer, make_app, metrics_text
 from raftkv.server.memory import MEMORY_MARK, Budget, MemoryKeeper, memory_available
 from raftkv.server.pubsub import CHANNELS_MARK, Notifications, Others, PubSub
 from raftkv.server.reads import Readers
@@ -444,6 +444,9 @@ class ServerNode:
         return self.metrics.statistics(
             expired_keys=self.machine.expired_keys, keyspace_hits=self.account.hits, keyspace_misses=self.account.misses
         )
+
+    def metrics_text(self) -> str:
+        return metrics_text(self)
 
     def reset_statistics(self) -> None:
         self.metrics.reset()

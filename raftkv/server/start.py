@@ -23,14 +23,14 @@ from persistence.errors import PersistenceError
 from raftkv.clock import Clock, SystemClock
 from raftkv.config import Settings
 from raftkv.config_values import listening_hosts, split_address
-from raftkv.errors import RaftKVError
+from raftkv.errors import ConfigError, RaftKVError
 from raftkv.server.access import Guard, begin
 from raftkv.server.clients import ClientRegistry
 from raftkv.server.connections import Door
 from raftkv.server.disk import ANSWER_S, EXIT_DISK, Disk, is_disk_error, open_disk
 from raftkv.server.http import HttpServer, make_starting_app
 from raftkv.server.node import ServerNode
-from raftkv.server.telemetry import AbandonedError, Metrics, Progress, logs, tell_progress
+from raftkv.server.telemetry import AbandonedError, LogFile, Metrics, Progress, logs, tell_progress
 from raftkv.server.tls import NodeTls
 
 if TYPE_CHECKING:
@@ -48,6 +48,7 @@ def run(settings: Settings) -> int:
 
     Returns the exit code; a refused start is said on standard error.
     """
+    _open_logfile(settings)
     logs.configure(settings.loglevel, settings.logformat, secrets=(settings.requirepass, settings.peer_secret))
     gc.set_threshold(*GC_GENERATIONS)
     sys.setswitchinterval(0.0001)  # the log's thread must not wait 5 ms for the interpreter when its fsync is done
@@ -68,6 +69,19 @@ def run(settings: Settings) -> int:
         return _refuse(_explain(settings, error), error)
     finally:
         directory.close()
+
+
+def _open_logfile(settings: Settings) -> None:
+    if settings.logfile is None:
+        return
+    try:
+        file = LogFile(settings.logfile, settings.logfile_rotation, settings.logfile_bytes, settings.logfile_keep)
+    except OSError as error:
+        raise ConfigError(
+            f"logfile {settings.logfile} cannot be opened: {error.strerror}; name a file that this user may write, or "
+            "none for standard error"
+        ) from None
+    logs.write_to(file)
 
 
 async def _serve(settings: Settings, directory: DataDirectory) -> int:

@@ -1,4 +1,4 @@
-"""RAFT.STATUS, RAFT.TOKEN, RAFT.SNAPSHOT: this replica, for which Redis has no word. Its group:
+"""RAFT.STATUS, RAFT.METRICS, RAFT.TOKEN, RAFT.SNAPSHOT: this replica, for which Redis has no word. Its group:
 :mod:`raftkv.server.commands.membership`.
 
 Indices and terms are those of the Raft log (Ongaro, Ousterhout 2014, figure 2).
@@ -12,6 +12,7 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.server.clients import completed
 from raftkv.server.commands.alarms import alarm_texts
+from raftkv.server.commands.common import text
 from raftkv.server.commands.replication import acknowledged_index
 from raftkv.server.commands.topology import members
 from raftkv.server.context import ServerContext
@@ -71,6 +72,13 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
         b"fast_path": fast.FORM.encode(),
         b"uptime_s": int(node.clock.monotonic() - node.started),
     }
+
+
+@command("RAFT.METRICS", arity=1, flags="loading stale dangerous", group="raft", since=_SINCE, scope="server",
+         summary="The metrics of this node, as /metrics gives them to Prometheus.",
+         complexity="O(N) with N the number of metrics")  # fmt: skip
+def raft_metrics(context: ServerContext, _argv: Argv) -> Reply:
+    return text(context.node.metrics_text())
 
 
 @command("RAFT.TOKEN", arity=1, flags="noscript", group="raft", since=_SINCE, scope="server",

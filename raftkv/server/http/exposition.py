@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
-from prometheus_client import CollectorRegistry, ProcessCollector
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
@@ -270,7 +270,7 @@ def _node() -> tuple[Metric, ...]:
         Metric("raftkv_build_info", "gauge", "Always 1; the labels say what runs here.",
                lambda s: [((__version__, platform.python_version(), s.status.node_id, s.status.cluster_id), 1.0)],
                ("version", "python", "node", "cluster")),
-        Metric("raftkv_log_lines_dropped_total", "counter", "Log lines that standard error did not take in time.",
+        Metric("raftkv_log_lines_dropped_total", "counter", "Log lines that standard error or the logfile did not take in time.",
                _one(lambda _: logs.lines_dropped())),
         Metric("raftkv_uptime_seconds", "gauge", "Since the start of this node.",
                _one(lambda s: s.node.clock.monotonic() - s.node.started)),
@@ -366,6 +366,11 @@ def make_registry(node: Node) -> CollectorRegistry:
     registry.register(NodeCollector(node))
     ProcessCollector(registry=registry)
     return registry
+
+
+def metrics_text(node: Node) -> str:
+    """One scrape, in Prometheus' text format."""
+    return generate_latest(make_registry(node)).decode()
 
 
 def metrics_table() -> str:

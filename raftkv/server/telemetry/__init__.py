@@ -1,6 +1,7 @@
 """What a node says of itself: log lines, counters, slow commands, memory, how far its start is."""
 
 from raftkv.server.telemetry.counters import CommandStat, CommandStatistics, Histogram, Metrics, Statistics
+from raftkv.server.telemetry.log_file import LogFile
 from raftkv.server.telemetry.logs import Logger, get_logger
 from raftkv.server.telemetry.process import ProcessUsage, clients_possible, human_bytes, read_process_usage
 from raftkv.server.telemetry.progress import AbandonedError, Progress, tell_progress
@@ -12,6 +13,7 @@ __all__ = [
     "CommandStat",
     "CommandStatistics",
     "Histogram",
+    "LogFile",
     "Logger",
     "Metrics",
     "ProcessUsage",

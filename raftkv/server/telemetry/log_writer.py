@@ -105,7 +105,7 @@ class QueueingHandler(logging.Handler):
 
 def _notice(record: logging.LogRecord, dropped: int) -> logging.LogRecord:
     """Said before ``record``: so many lines are missing."""
-    text = "log lines are missing: whoever reads standard error was too slow"
+    text = "log lines are missing: their reader was too slow, or their disk full"
     notice = logging.LogRecord("raftkv.logs", logging.WARNING, "", 0, text, (), None)
     notice.created = record.created
     notice.fields = {"lines": dropped}

@@ -26,6 +26,7 @@ from math import isfinite
 from typing import IO, Any, Final
 
 from raftkv.config import Secret
+from raftkv.server.telemetry.log_file import LogFile
 from raftkv.server.telemetry.log_writer import LineWriter, QueueingHandler
 
 ROOT: Final = "raftkv"
@@ -45,6 +46,8 @@ _RESERVED: Final = frozenset({"time", "level", "logger", "message", "error", "tr
 _BARE: Final = re.compile(r"[^\s\"'=\\\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]+\Z")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
 """What ends a line somewhere, moves a terminal's cursor, or cannot be encoded."""
+
+_to_file: LineWriter | None = None
 
 
 class Logger:
@@ -93,7 +96,7 @@ def configure(level: str, form: str, *, secrets: Iterable[str] = (), stream: IO[
     ``level`` and ``form`` are values of the settings ``loglevel`` and ``logformat``; ``secrets`` are to be masked.
     """
     mask = _mask_for(secrets)
-    handler = QueueingHandler(_standard_error()) if stream is None else logging.StreamHandler(stream)
+    handler = QueueingHandler(_to_file or _standard_error()) if stream is None else logging.StreamHandler(stream)
     handler.setFormatter(JsonFormatter(mask) if form == "json" else TextFormatter(mask))
     root = logging.getLogger(ROOT)
     for old in list(root.handlers):
@@ -108,9 +111,15 @@ def _standard_error() -> LineWriter:
     return LineWriter(STANDARD_ERROR)
 
 
+def write_to(file: LogFile) -> None:
+    """From the next :func:`configure` on, ``file`` takes the place of standard error."""
+    global _to_file  # noqa: PLW0603 -- a process has one log, as it has one standard error
+    _to_file = LineWriter(file.descriptor, file.write)
+
+
 def lines_dropped() -> int:
-    """Log lines since the start that standard error did not take."""
-    return _standard_error().dropped
+    """Log lines since the start that standard error, or the file, did not take."""
+    return (_to_file or _standard_error()).dropped
 
 
 def set_level(level: str) -> None:
