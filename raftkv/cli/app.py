@@ -6,7 +6,6 @@ import inspect
 import os
 import sys
 from dataclasses import replace
-from enum import StrEnum
 from importlib.metadata import version
 from io import BufferedReader, TextIOWrapper
 from pathlib import Path
@@ -22,10 +21,12 @@ from raftkv.cli.archive import app as archive_app
 from raftkv.cli.audit import audit
 from raftkv.cli.backup import app as backup_app
 from raftkv.cli.cluster import app as cluster_app
+from raftkv.cli.connection import CONNECT_TIMEOUT_S
+from raftkv.cli.ctl import EPILOG, ctl
 from raftkv.cli.diff import diff
 from raftkv.cli.export import export
 from raftkv.cli.import_file import import_file
-from raftkv.cli.options import Host, Password, Port, User
+from raftkv.cli.options import Database, Host, OutputFormat, Password, Port, User
 from raftkv.cli.recover import recover
 from raftkv.cli.repair import repair
 from raftkv.cli.restore import restore
@@ -34,8 +35,8 @@ from raftkv.cli.snapshot import app as snapshot_app
 from raftkv.cli.tls_options import connects
 from raftkv.cli.users import app as users_app
 from raftkv.cli.wal import app as wal_app
-from raftkv.config import SETTINGS, Setting, load
-from raftkv.config_values import YesNo
+from raftkv.config import OTHER_FLAGS, SETTINGS, Setting, load
+from raftkv.config_values import YesNo, split_address
 from raftkv.errors import RaftKVError
 from raftkv.saved_text import MARK_BYTES, encoding_of
 
@@ -68,7 +69,7 @@ def _show_version(wanted: bool) -> None:
 @app.callback()
 def _root(
     _version: Annotated[
-        bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Print the version and exit.")
+        bool, typer.Option("--version", "-V", callback=_show_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
     """A replicated, linearizable key-value store that speaks the Redis protocol."""
@@ -101,10 +102,14 @@ def _declare_server() -> None:
     config = inspect.Parameter(
         "config", inspect.Parameter.KEYWORD_ONLY, default=None,
         annotation=Annotated[
-            Path | None, typer.Option(CONFIG, metavar="FILE", help="TOML file with settings; also RAFTKV_CONFIG.")
+            Path | None, typer.Option(CONFIG, "-c", metavar="FILE", help="TOML file with settings; also RAFTKV_CONFIG.")
         ],
     )  # fmt: skip
-    parameters = [config, *map(_flag, SETTINGS.values())]
+    others = [
+        config.replace(name=name, annotation=Annotated[str | None, typer.Option(*flags, hidden=True)])
+        for name, flags in OTHER_FLAGS.items()
+    ]
+    parameters = [config, *map(_flag, SETTINGS.values()), *others]
     _server.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # what inspect.signature reads
     _server.__annotations__ = {one.name: one.annotation for one in parameters}
     app.command("server", rich_help_panel=RUN)(_server)
@@ -183,26 +188,25 @@ app.add_typer(snapshot_app, name="snapshot", rich_help_panel=RESCUE)
 
 
 # --------------------------------------------------------------------------- cli
-class OutputFormat(StrEnum):
-    """What ``--format`` takes."""
-
-    RAW = "raw"
-    JSON = "json"
-    TABLE = "table"
-    PRETTY = "pretty"
+Address = Annotated[str, typer.Option("--address", metavar="HOST:PORT", help="In place of --host and --port.")]
+Timeout = Annotated[float, typer.Option("--timeout", min=0.001, max=86_400, help="Seconds that connecting may take.")]
+Several = Annotated[bool, typer.Option("--several", help="Read `del a get b` as two commands, not as three keys.")]
 
 
 @app.command("cli", context_settings={"allow_interspersed_args": False}, rich_help_panel=USE)
 @connects
 def _cli(
     command: Annotated[
-        list[str] | None, typer.Argument(help="A command and its arguments.", show_default=False)
+        list[str] | None, typer.Argument(help="A command, or several: set a 1 get a.", show_default=False)
     ] = None,
     port: Port = 7379,
     host: Host = "127.0.0.1",
     password: Password = "",
     user: User = "",
-    database: Annotated[str, typer.Option("--db", "-n", help="Number or name of a database.")] = "0",
+    database: Database = "0",
+    address: Address = "",
+    timeout: Timeout = CONNECT_TIMEOUT_S,
+    several: Several = False,
     style: Annotated[
         OutputFormat | None,
         typer.Option("--format", help="Default: pretty (as redis-cli) on a terminal, raw in a pipe."),
@@ -230,19 +234,20 @@ def _cli(
     """
     from raftkv.cli.shell import Options, Shell, run_prompt
 
+    host, port = _host_and_port(address) if address else (host, port)
     terminal = sys.stdout.isatty()
     chosen = style or (OutputFormat.PRETTY if terminal else OutputFormat.RAW)
     wide = chosen in (OutputFormat.JSON, OutputFormat.TABLE) if resp3 is None else resp3
     options = Options(
         host, port, user=user, password=password, database=database, resp3=wide, style=chosen.value,
-        color=terminal and not no_color and not os.environ.get("NO_COLOR"),
+        color=terminal and not no_color and not os.environ.get("NO_COLOR"), connect_timeout_s=timeout,
     )  # fmt: skip
     shell = Shell(options, sys.stdout.buffer)
     try:
         if pipe:
             raise typer.Exit(_pipe(shell, pipe_timeout))
         if command:
-            shell.execute([os.fsencode(word) for word in command])
+            shell.execute_arguments(command, several=several)
         elif file not in (None, "-"):
             with Path(str(file)).open("rb") as source:
                 shell.execute_lines(_lines(source))
@@ -250,15 +255,19 @@ def _cli(
             shell.execute_lines(_lines(sys.stdin.buffer))
         else:
             raise typer.Exit(run_prompt(shell))
-    except RaftKVError as error:
-        print(f"raftkv cli: {error}", file=sys.stderr)
-        raise typer.Exit(1) from None
-    except OSError as error:
+    except (RaftKVError, OSError, UnicodeError) as error:
         print(f"raftkv cli: {error}", file=sys.stderr)
         raise typer.Exit(1) from None
     finally:
         shell.close()
     raise typer.Exit(1 if shell.failures else 0)
+
+
+def _host_and_port(address: str) -> tuple[str, int]:
+    try:
+        return split_address(address)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--address") from None
 
 
 def _lines(source: Any) -> TextIOWrapper:
@@ -293,7 +302,7 @@ def _bench(
         ),
     ] = "set,get",
     host: Host = "127.0.0.1",
-    port: Annotated[int, typer.Option("--port", "-p", help="Port of any node; the leader's is the fastest.")] = 7379,
+    port: Port = 7379,
     password: Password = "",
     user: User = "",
     clients: Annotated[int, typer.Option("--clients", "-c", help="Connections.")] = 50,
@@ -310,6 +319,7 @@ def _bench(
 ) -> None:
     """Put load on a cluster, and report throughput, latency percentiles and errors of each workload.
 
+    The leader's port is the fastest.
     The load generator is written in Python, and reports how busy it was itself; benchmarks/loadgen is one in C.
     """
     from raftkv.cli import bench, probe
@@ -332,6 +342,9 @@ def _bench(
 
 
 # ------------------------------------------- what has modules of its own for its options
+app.command("ctl", context_settings={"allow_interspersed_args": False}, epilog=EPILOG, rich_help_panel=USE)(
+    connects(ctl)
+)
 app.command("import", rich_help_panel=USE)(connects(import_file))
 app.command("export", rich_help_panel=USE)(connects(export))
 app.command("restore", rich_help_panel=KEEP)(restore)

@@ -18,7 +18,7 @@ Format: TypeAlias = Literal["pretty", "raw", "json", "table"]
 
 _TEXT_COMMANDS: Final = frozenset(
     {"INFO", "LOLWUT", "CLUSTER INFO", "CLUSTER NODES", "CLIENT LIST", "CLIENT INFO", "LATENCY DOCTOR", "MEMORY DOCTOR"}
-)
+) | {"RAFT.METRICS"}
 """Their bulk string is text for people, shown as it is (redis-cli does the same)."""
 
 _RED: Final = "\x1b[31m"

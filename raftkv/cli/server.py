@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from raftkv.config import SETTINGS, load
+from raftkv.config import OTHER_FLAGS, SETTINGS, load
 from raftkv.config_values import YesNo
 from raftkv.errors import RaftKVError
 
@@ -22,7 +22,7 @@ def plain(words: Sequence[str]) -> dict[str, Any] | None:
 
     The values are as they were written: checking them is the settings table's.
     """
-    valued = {CONFIG: CONFIG[2:]}
+    valued = {CONFIG: "config", "-c": "config"} | {flag: name for name, flags in OTHER_FLAGS.items() for flag in flags}
     switches: dict[str, tuple[str, bool]] = {}
     for name, setting in SETTINGS.items():
         if isinstance(setting.kind, YesNo):

@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from raftkv.cli.connection import Connection
+from raftkv.cli.connection import CONNECT_TIMEOUT_S, Connection
 from raftkv.cli.render import Format, is_text, render
 from raftkv.cli.resp import ErrorText, Push, Value, encode, split_line
+from raftkv.cli.several import ARGUMENTS, is_one, split
 from raftkv.errors import ProtocolError
 
 _SECRET_LINE: Final = re.compile(
@@ -33,6 +34,7 @@ class Options:
     resp3: bool = False
     style: Format = "raw"
     color: bool = False
+    connect_timeout_s: float = CONNECT_TIMEOUT_S
 
 
 class Shell:
@@ -51,7 +53,8 @@ class Shell:
         """The open connection, or a new one. Raises OSError and RaftKVError."""
         if self._connection is None:
             options = self.options
-            made = Connection(options.host, options.port)
+            made = Connection(options.host, options.port, timeout_s=options.connect_timeout_s)
+            made.stream.settimeout(None)  # a reply may take as long as it likes: BLPOP
             try:
                 made.greet(
                     user=options.user, password=options.password, database=self.database, resp3=options.resp3
@@ -92,6 +95,27 @@ class Shell:
             return False
         self._follow(words)
         return True
+
+    def execute_arguments(self, words: list[str], *, several: bool) -> None:
+        """The words of a call: ``help``, one command, or several up to the first that fails.
+
+        What is valid as one command is one, unless ``several`` says otherwise.
+        """
+        if words[0].lower() == "help":
+            from raftkv.cli.hints import describe
+
+            self._output.write(describe(words[1:]).encode(errors="replace") + b"\n")
+            return
+        commands = split(words)
+        if several and commands is None:
+            self._complain(f"--several takes whole commands out of {', '.join(ARGUMENTS)}; --file takes any")
+            return
+        if not several and commands and len(commands) > 1 and is_one(words):
+            print(f"raftkv cli: this is sent as one {words[0].upper()}; --several would split it", file=sys.stderr)
+            commands = None
+        for command in commands or [words]:
+            if not self.execute([os.fsencode(word) for word in command]):
+                return
 
     def execute_lines(self, lines: Iterable[str]) -> None:
         """One command a line; empty lines and ``#`` comments are skipped, errors are shown and counted."""

@@ -1,0 +1,79 @@
+"""``raftkv ctl``: carries out one of :mod:`raftkv.cli.verbs`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Annotated, Final
+
+import typer
+
+from raftkv.cli import verbs
+from raftkv.cli.connection import Connection, ReplyError
+from raftkv.cli.options import Database, Host, OutputFormat, Password, Port, User
+from raftkv.cli.resp import Map, Value
+from raftkv.errors import RaftKVError, UnknownOutcomeError
+
+EPILOG: Final = "\n\n".join(f"{', '.join(names.split())} {syntax}" for names, syntax in verbs.SYNTAX.items())
+_COMMANDS: Final = {"put": "SET", "whoami": "ACL WHOAMI", "metrics": "RAFT.METRICS"}
+"""Of the verbs that are one command under another name."""
+_TABLES: Final = frozenset({"stats", "cluster", "users"})
+_OF_A_NODE: Final = frozenset({b"node", b"role", b"self", b"client_address", b"peer_address", b"connected"})
+
+
+def ctl(
+    words: Annotated[list[str], typer.Argument(metavar="VERB [ARGUMENT]...", help="See below.", show_default=False)],
+    port: Port = 7379,
+    host: Host = "127.0.0.1",
+    password: Password = "",
+    user: User = "",
+    database: Database = "0",
+    style: Annotated[
+        OutputFormat | None, typer.Option("--format", help="Default: table for stats, cluster and users, else raw.")
+    ] = None,
+) -> None:
+    """Everyday verbs, as bolt-ctl has them: put, get, useradd, stats, cluster...
+
+    Options stand before the verb. Exit code 1 when the node refuses or is not reached, 2 when the words are wrong.
+    """
+    from raftkv.cli.render import render
+
+    call = verbs.read(words, database)
+    try:
+        with Connection(host, port) as connection:
+            connection.greet(user=user, password=password, resp3=True)
+            _select(connection, call.database)
+            try:
+                reply = _carry_out(connection, call)
+            except OSError as error:
+                raise UnknownOutcomeError(f"{error}; the command may have taken effect") from None
+    except (RaftKVError, OSError) as error:
+        print(f"raftkv ctl: {host}:{port}: {error}", file=sys.stderr)
+        raise typer.Exit(1) from None
+    chosen = style or (OutputFormat.TABLE if call.verb in _TABLES else OutputFormat.RAW)
+    sys.stdout.buffer.write(render(reply, chosen.value))
+
+
+def _select(connection: Connection, database: str) -> None:
+    try:
+        connection.greet(database=database)
+    except ReplyError as error:
+        if error.code != "ERR":
+            raise
+        raise RaftKVError(
+            f"there is no database '{database}': give 0 to 15, or a name from the nodes' setting databases"
+        ) from None
+
+
+def _carry_out(connection: Connection, call: verbs.Call) -> Value:
+    match call.verb:
+        case "stats":
+            from raftkv.client.bolt import STATS, stats_of
+
+            return Map(tuple((name.encode(), count) for name, count in stats_of(connection.ask(*STATS)).items()))
+        case "cluster":
+            nodes = connection.ask("RAFT.NODES")
+            assert isinstance(nodes, list)
+            rows = [one.pairs for one in nodes if isinstance(one, Map)]
+            return [Map(tuple(pair for pair in row if pair[0] in _OF_A_NODE)) for row in rows]
+    return connection.ask(*_COMMANDS.get(call.verb, call.verb).split(), *map(os.fsencode, call.arguments))
