@@ -4,25 +4,31 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from typing import Annotated, Final
 
 import typer
 
-from raftkv.cli import verbs
+from raftkv.cli import users, verbs
 from raftkv.cli.connection import Connection, ReplyError
 from raftkv.cli.options import Database, Host, OutputFormat, Password, Port, User
-from raftkv.cli.resp import Map, Value
+from raftkv.cli.resp import Map, Status, Value
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 
 EPILOG: Final = "\n\n".join(f"{', '.join(names.split())} {syntax}" for names, syntax in verbs.SYNTAX.items())
 _COMMANDS: Final = {"put": "SET", "whoami": "ACL WHOAMI", "metrics": "RAFT.METRICS"}
 """Of the verbs that are one command under another name."""
+_OF_USERS: Final[dict[str, Callable[..., None]]] = {
+    "useradd": users.add_user,
+    "userdel": users.delete_user,
+    "passwd": users.set_password,
+}
 _TABLES: Final = frozenset({"stats", "cluster", "users"})
 _OF_A_NODE: Final = frozenset({b"node", b"role", b"self", b"client_address", b"peer_address", b"connected"})
 
 
 def ctl(
-    words: Annotated[list[str], typer.Argument(metavar="VERB [ARGUMENT]...", help="See below.", show_default=False)],
+    words: Annotated[list[str], typer.Argument(metavar="WORDS", help="A verb and its arguments: see below.", show_default=False)],
     port: Port = 7379,
     host: Host = "127.0.0.1",
     password: Password = "",
@@ -67,6 +73,12 @@ def _select(connection: Connection, database: str) -> None:
 
 def _carry_out(connection: Connection, call: verbs.Call) -> Value:
     match call.verb:
+        case verb if verb in _OF_USERS:
+            _OF_USERS[verb](connection, *call.arguments)
+            return Status("OK")
+        case "users":
+            found = users.list_users(connection)
+            return [Map(tuple((name.encode(), value.encode()) for name, value in one.items())) for one in found]
         case "stats":
             from raftkv.client.bolt import STATS, stats_of
 
