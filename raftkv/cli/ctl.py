@@ -28,7 +28,9 @@ _OF_A_NODE: Final = frozenset({b"node", b"role", b"self", b"client_address", b"p
 
 
 def ctl(
-    words: Annotated[list[str], typer.Argument(metavar="WORDS", help="A verb and its arguments: see below.", show_default=False)],
+    words: Annotated[
+        list[str], typer.Argument(metavar="WORDS", help="A verb and its arguments: see below.", show_default=False)
+    ],
     port: Port = 7379,
     host: Host = "127.0.0.1",
     password: Password = "",

@@ -83,6 +83,11 @@ def test_a_server_ignores_the_variables_of_the_command_line():
     assert load(None, OF_THE_COMMAND_LINE, {}) == Settings()
 
 
+def test_what_a_single_container_needs():
+    env = {"RAFTKV_ADMIN_PASSWORD": "p", "RAFTKV_ADVERTISE": "localhost:7379", "RAFTKV_HTTP_LISTEN": "0.0.0.0:8379"}
+    assert load(Path(__file__).parents[2] / "docker" / "image" / "raftkv.toml", env, {}).listen == "0.0.0.0:7379"
+
+
 def test_other_names_lead_to_settings_and_hide_none():
     needed = {name for _, names in other_names._SWITCHES.values() for name in names}
     assert {*other_names.RENAMED.values(), *needed} - SETTINGS.keys() == set()
