@@ -140,7 +140,8 @@ class Accounting:
     def count(self, command: Command, argv: Argv, started: float, value: Reply, client: Client) -> None:
         """A stepped command was answered."""
         seconds = self.monotonic() - started
-        stat = self._metrics.stat(command)
+        carries = command.name == "RUN" and argv[5].upper() in TABLE  # a session's request counts as what it carries
+        stat = self._stat(argv[5], argv[5:]) if carries else self._metrics.stat(command)
         stat.observe_many(1, seconds)
         if isinstance(value, RaftKVError):
             stat.errors += 1

@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from typer.testing import CliRunner
+from typer.main import get_command
 
 from chaos.cluster import Cluster, wait_until
 from raftkv.cli.app import app
@@ -54,16 +54,19 @@ def client(nodes):
 
 
 @pytest.fixture
-def ctl(nodes, client, monkeypatch):
+def ctl(nodes, client, monkeypatch, capsys):
+    raftkv = get_command(app)
     given = {"HOST": "127.0.0.1", "PORT": nodes.ports[1], "USER": ADMIN["username"], "PASSWORD": ADMIN["password"]}
     for name, value in given.items():
         monkeypatch.setenv(f"RAFTKV_{name}", str(value))
     monkeypatch.delenv("REDISCLI_AUTH", raising=False)
 
     def run(line, code=0):
-        done = CliRunner().invoke(app, ["ctl", *shlex.split(line)])
-        assert done.exit_code == code, (line, done.output, done.exception)
-        return done.output.strip()
+        with pytest.raises(SystemExit) as ended:
+            raftkv(["ctl", *shlex.split(line)])
+        shown = "".join(capsys.readouterr()).strip()
+        assert ended.value.code == code, (line, shown)
+        return shown
 
     return run
 
