@@ -26,7 +26,7 @@ LEAST_ROLE = {
         auth hello quit reset
     """,
     "readonly": """
-        analyze anomalies health hotkeys stats suggest-ttl
+        analyze anomalies health hotkeys raft.metrics stats suggest-ttl
         acl|cat acl|genpass acl|help acl|whoami asking bitcount bitfield_ro bitpos cget client|caching client|getname
         client|getredir client|help client|id client|info client|no-touch client|reply client|setinfo client|setname
         client|tracking client|trackinginfo cluster|countkeysinslot cluster|getkeysinslot cluster|help cluster|info

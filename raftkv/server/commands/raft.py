@@ -74,7 +74,7 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
     }
 
 
-@command("RAFT.METRICS", arity=1, flags="loading stale dangerous", group="raft", since=_SINCE, scope="server",
+@command("RAFT.METRICS", arity=1, flags="loading stale", group="raft", since=_SINCE, scope="server",
          summary="The metrics of this node, as /metrics gives them to Prometheus.",
          complexity="O(N) with N the number of metrics")  # fmt: skip
 def raft_metrics(context: ServerContext, _argv: Argv) -> Reply:

@@ -17,6 +17,8 @@ from chaos.cluster import Cluster, wait_until
 from raftkv.cli.app import app
 from raftkv.client import AsyncBoltClient, BoltClient, RaftKV
 from raftkv.errors import AuthError, RaftKVError
+from raftkv.tls.authority import Authority
+from tests.certified import node_files
 from tests.forks import FORKS
 from tests.ports import free_layout
 
@@ -187,6 +189,19 @@ def test_the_verbs_for_the_server(ctl):
     assert json.loads(ctl("--format json stats"))["active_connections"] >= 1
     assert sorted(re.findall(r"n\d +(\w+)", ctl("cluster"))) == ["follower", "follower", "leader"]
     assert re.search(r'^raftkv_build_info\{.*node="n2"', ctl("metrics"), re.MULTILINE)
+
+
+def test_a_single_node_with_a_certificate_and_its_key(make_cluster, tmp_path):
+    authority = Authority(tmp_path)
+    files = node_files(authority, "n1")
+    given = {"tls_cert": files["tls_cert_file"], "tls_key": files["tls_key_file"], "admin_password": ADMIN["password"]}
+    (port,) = make_cluster(1, wait=False, **given).ports
+    with BoltClient(port=port, ssl=True, ssl_ca_certs=str(authority.file), deadline_s=60, **ADMIN) as client:
+        client.put("k", "v")
+        with client.subscribe("news") as messages:
+            assert (client.publish("news", "sealed"), next(messages).data) == (1, "sealed")
+    options = ["-p", str(port), "--cacert", str(authority.file), "--user", "admin", "-a", ADMIN["password"]]
+    assert FORKS.run("ctl", *options, "get", "k").stdout == "v\n"
 
 
 def test_the_settings_have_arrived(client):
