@@ -169,7 +169,7 @@ def test_redis_py_and_our_client(three):
         found = [(one["username"], one["context"], one["object"], one["count"]) for one in theirs.acl_log()]
         assert found == [("app", "lua", "secret", 1), ("app", "toplevel", "n", 1)]
     with RaftKV(three.addresses, password="root", decode_responses=True) as ours:
-        assert ours.acl_setuser("app", f">{ours.acl_genpass()}") is True
+        assert ours.set_user("app", f">{ours.acl_genpass()}") is True
         assert (ours.acl_whoami(), len(ours.acl_list())) == ("default", len(ours.acl_users()))
         assert ours.acl_deluser("app") == 1
 

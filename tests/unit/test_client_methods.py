@@ -177,7 +177,7 @@ def test_kinds_agree_with_the_table_of_commands():
 def test_every_command_of_a_method_has_a_kind():
     known = (
         kinds.READS
-        | {b"PUBLISH"}
+        | {b"ACL", b"PUBLISH"}
         | kinds.WRITES
         | {b"CONFIG", b"RAFT.ADD", b"RAFT.PROMOTE", b"RAFT.REMOVE", b"RAFT.SNAPSHOT", b"RAFT.TRANSFER", b"SLOWLOG"}
     )
@@ -193,7 +193,7 @@ def test_every_command_of_a_method_has_a_kind():
         b"""
         EVAL EVALSHA FCALL FUNCTION SCRIPT CINCR CDECR CINCRBY PFDEBUG GEORADIUS GEORADIUSBYMEMBER RESTORE
         BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN
-        CLEAR DELETE
+        CLEAR DELETE RAFT.AS
         XAUTOCLAIM XCLAIM XSETID
         """.split()
     )

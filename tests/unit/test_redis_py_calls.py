@@ -30,7 +30,7 @@ VALUES = {
     "encoding": "u8", "sources": "b", "by": "w_*", "get": ["a", "b"], "store": "d", "place1": "a", "place2": "b", "longitude": 1.5, "latitude": 2.5, "radius": 5, "width": 3, "height": 4,
     "unit": "km", "sort": "ASC",
     "id": "1-1", "ids": "1-1", "minid": "1-1", "groupname": "g", "consumername": "c", "streams": {"a": 0, "b": 1}, "block": 5,
-    "entries_read": 2, "channel": "c", "message": "m",
+    "username": "u", "bits": 8, "entries_read": 2, "channel": "c", "message": "m",
 }  # fmt: skip
 OF = {
     ("xadd", "fields"): {"f": 1},

@@ -11,8 +11,8 @@ from raftkv.client.words import Word, done
 class UserCommands(Caller[T]):
     """ACL."""
 
-    def acl_setuser(self, name: Word, *rules: Word) -> bool:
-        """Make or change a user: ``acl_setuser("ada", "on", ">password", "role:readonly")``."""
+    def set_user(self, name: Word, *rules: Word) -> bool:
+        """Make or change a user, by the rules of ACL SETUSER: ``set_user("ada", "on", ">password", "role:readonly")``."""
         return self._call("ACL", "SETUSER", name, *rules, shape=done)
 
     def acl_deluser(self, *names: Word) -> int:
@@ -31,6 +31,6 @@ class UserCommands(Caller[T]):
         """The user of this client."""
         return self._call("ACL", "WHOAMI")
 
-    def acl_genpass(self) -> T:
+    def acl_genpass(self, bits: int | None = None) -> T:
         """A password that cannot be guessed."""
-        return self._call("ACL", "GENPASS")
+        return self._call("ACL", "GENPASS", *([] if bits is None else [bits]))
