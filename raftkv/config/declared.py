@@ -187,7 +187,7 @@ class Declared:
     )
     tls_peers: str = _setting(
         "", Demand(), "Mutual TLS between members; optional: with all that speak it, while a cluster changes over.",
-        derived="yes with tls_cert_file or tls_peer_cert_file",
+        derived="yes with tls_cert_file or tls_peer_cert_file; no for a single node that has no authority's file",
     )  # fmt: skip
     tls_http: str = _setting("", Demand(), "TLS at http_listen.", derived="yes with tls_cert_file")
     tls_migrate: str = _setting(

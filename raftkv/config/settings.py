@@ -10,7 +10,7 @@ from typing import Any, Final
 from raftkv.config.conflicts import conflicts
 from raftkv.config.declared import GROUPS, SETTINGS, Declared, Setting
 from raftkv.config.redis_names import WITHOUT_EFFECT
-from raftkv.config_values import PORT_MAX, is_wildcard, join_address, split_address
+from raftkv.config_values import PORT_MAX, is_loopback, is_wildcard, join_address, split_address
 from raftkv.errors import ConfigError
 
 PEER_PORT_OFFSET: Final = 10_000
@@ -64,7 +64,9 @@ def _derive(settings: Settings) -> None:
     fill("peer_advertise", own or settings.peer_listen)
     fill("tls_clients", "yes" if settings.tls_cert_file else "no")
     fill("tls_http", "yes" if settings.tls_cert_file else "no")
-    fill("tls_peers", "yes" if settings.tls_cert_file or settings.tls_peer_cert_file else "no")
+    alone = len(settings.peers) <= 1 and not settings.join and is_loopback(split_address(settings.peer_listen)[0])
+    for_peers = settings.tls_cert_file and (settings.tls_ca_cert_file or settings.tls_peer_ca_cert_file or not alone)
+    fill("tls_peers", "yes" if for_peers or settings.tls_peer_cert_file else "no")
     fill("tls_migrate", "yes" if settings.tls_clients == "yes" else "no")
     fill("tls_auth_clients", "no")
     if not settings.join:

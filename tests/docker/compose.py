@@ -20,6 +20,7 @@ from redis.exceptions import RedisError
 
 from chaos.cluster import wait_until
 from raftkv.cli import probe
+from raftkv.client import BoltClient
 from tests.ports import free_ports
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -60,12 +61,14 @@ class Compose:
     """A project of its own: other names, ports and image than a cluster that somebody uses."""
 
     def __init__(self) -> None:
-        ports = free_ports(2 * len(NODES))
+        ports = free_ports(3 * len(NODES))
         self.ports = dict(zip(NODES, ports, strict=False))
         self.env = {name: value for name, value in os.environ.items() if name not in OWN_VARIABLES}
         self.env |= {"IMAGE": "raftkv-test"} | {f"{name.upper()}_PORT": str(port) for name, port in self.ports.items()}
-        self.env |= {f"{name.upper()}_HTTP_PORT": str(port) for name, port in zip(NODES, ports[3:], strict=True)}
+        self.env |= {f"{name.upper()}_HTTP_PORT": str(port) for name, port in zip(NODES, ports[3:6], strict=True)}
+        self.env |= {f"{name.upper()}_API_PORT": str(port) for name, port in zip(NODES, ports[6:], strict=True)}
         self._words = [*compose_command(), "-p", f"raftkv-test-{os.getpid()}", "-f", "docker/compose.yaml"]
+        self._words += ["-f", "docker/compose.api.yaml"]
 
     def __call__(self, *words: str, **variables: str) -> str:
         return run(*self._words, *words, env=self.env | variables)
@@ -110,6 +113,29 @@ def test_a_write_at_one_node_is_read_at_the_others_and_the_map_leads_to_the_host
     assert [compose.client(node).get("greeting") for node in NODES] == ["hello"] * 3
     mapped = compose.client("n2").execute_command("RAFT.STATUS", "client_addresses")
     assert mapped["client_addresses"] == [f"127.0.0.1:{port}" for port in compose.ports.values()]
+
+
+def test_data_over_http_as_who_comes_from_volt_asks_for_it(compose):
+    first, second = (f"http://localhost:{compose.env[f'{node}_API_PORT']}/kv/volt" for node in ("N1", "N2"))
+    curl = ["curl", "-s", "--noproxy", "*", "-H", f"Authorization: Bearer {compose.password}"]
+    assert json.loads(run(*curl, first, "-d", '{"value": "v"}')) == {"success": True}
+    assert json.loads(run(*curl, second)) == {"value": "v"}
+    assert json.loads(run(*curl[:-2], second))["code"] == "NOAUTH"
+
+
+def test_one_container_as_who_comes_from_bolt_starts_it(compose):
+    (port,) = free_ports(1)
+    settings = ("ADMIN_PASSWORD=secret", f"ADVERTISE=127.0.0.1:{port}", "MAXMEMORY=25%")
+    words = ["-p", f"127.0.0.1:{port}:7379", *(f"--env=RAFTKV_{one}" for one in settings)]
+    container = run("docker", "run", "-d", *words, compose.env["IMAGE"]).strip()
+    try:
+        probe.wait_leader([("127.0.0.1", port)], user="admin", password="secret")
+        with BoltClient(host="127.0.0.1", port=port, username="admin", password="secret") as client:
+            client.put("user:1", "Alice")
+            assert client.get("user:1") == "Alice"
+        assert not probe.serves(("127.0.0.1", port))
+    finally:
+        run("docker", "rm", "--force", "--volumes", container)
 
 
 def test_all_become_healthy_and_none_is_root_or_runs_the_slow_path(compose):

@@ -33,7 +33,7 @@ def read(tmp_path):
         ("[security]; password = 'p'", "requirepass = 'p'"),
         ("[security]; auth_enabled = false; password = 'p'", ""),
         ("[security]; auth_enabled = false; requirepass = 'p'", "requirepass = 'p'"),
-        ("[security]; tls_enabled = true; cert_file = 'c'; key_file = 'k'; tls_peers = 'no'",
+        ("[security]; tls_enabled = true; cert_file = 'c'; key_file = 'k'",
          "tls_cert_file = 'c'; tls_key_file = 'k'; tls_peers = 'no'"),
         ("[clustering]; enabled = true; [clustering.peers]; n1 = '127.0.0.1:5'", "peers = 'n1=127.0.0.1:5'"),
         ("[persistence]; wal_enabled = true; compression = 'lz4'; max_log_size = '100MB'", "snapshot_log_bytes = '100mb'"),

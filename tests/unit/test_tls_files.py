@@ -40,7 +40,10 @@ def test_a_certificate_switches_all_ports_that_are_not_told_otherwise():
     [
         ({"tls_clients": "yes"}, "tls_clients needs tls_cert_file"),
         ({"tls_cert_file": "c"}, "needs tls_key_file"),
-        (PAIR, "tls_peers needs tls_ca_cert_file or tls_peer_ca_cert_file; set that, or tls_peers = no"),
+        (
+            PAIR | {"peers": "n1=127.0.0.1:1,n2=127.0.0.1:2"},
+            "tls_peers needs tls_ca_cert_file or tls_peer_ca_cert_file; set that, or tls_peers = no",
+        ),
         (ALL | {"tls_auth_clients_user": "CN"}, "needs tls_auth_clients"),
         (ALL | {"tls_auth_clients": "yes", "tls_clients": "optional"}, "could come without TLS"),
         (ALL | {"tls_migrate": "optional"}, "one of no, yes"),

@@ -195,7 +195,7 @@ def test_a_single_node_with_a_certificate_and_its_key(make_cluster, tmp_path):
     authority = Authority(tmp_path)
     files = node_files(authority, "n1")
     given = {"tls_cert": files["tls_cert_file"], "tls_key": files["tls_key_file"], "admin_password": ADMIN["password"]}
-    (port,) = make_cluster(1, wait=False, tls_peers="no", **given).ports
+    (port,) = make_cluster(1, wait=False, **given).ports
     with BoltClient(port=port, ssl=True, ssl_ca_certs=str(authority.file), deadline_s=60, **ADMIN) as client:
         client.put("k", "v")
         with client.subscribe("news") as messages:
