@@ -11,6 +11,7 @@ import pytest
 import redis
 
 from raftkv.client import DiskDB, DiskDBError, TypeMismatchError
+from tests.differential.harness import redis_server
 from tests.forks import FORKS
 
 
@@ -124,6 +125,15 @@ def test_redis_py(port):
         assert (client.set("cached", "{}", ex=3600), client.get("cached")) == (True, b"{}")
         assert (client.lpush("l", "a", "b"), client.llen("l")) == (2, 2)
         assert (client.hset("h", "f", "v"), client.hget("h", "f")) == (1, b"v")
+
+
+def test_writing_to_both_during_a_move(port, tmp_path):
+    with redis_server(tmp_path) as former, redis.Redis(port=former) as old, redis.Redis(port=port) as new:
+        old.set("early", b"\xff1")
+        assert [one.set("late", "2") for one in (old, new)] == [True, True]
+        assert new.get("early") is None
+        new.set("early", old.get("early"))
+        assert new.mget("early", "late") == old.mget("early", "late") == [b"\xff1", b"2"]
 
 
 def test_netcat_and_telnet(port):
