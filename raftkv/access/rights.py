@@ -25,6 +25,8 @@ FOR_THE_UNLIMITED: Final = frozenset({"RAFT.AS"})
 """Its caller chooses the rights."""
 READ_ANY_KEY: Final = frozenset({"ANOMALIES", "CRDT.CONFLICTS", "HOTKEYS", "JSON.FIND", "JSON.INDEX"})
 """They tell of keys that they do not name."""
+_REDIS_NAMES: Final = {b"clear": b"flushdb", b"delete": b"del", b"mdel": b"del"}
+"""Rules that were written for Redis know nothing of our other names for its commands."""
 _CHANNELS: Final = {
     "PUBLISH": slice(1, 2), "SPUBLISH": slice(1, 2),
     "SUBSCRIBE": slice(1, None), "SSUBSCRIBE": slice(1, None), "PSUBSCRIBE": slice(1, None),
@@ -112,6 +114,7 @@ class _Judge:
         if command.full_name not in self._arguments:
             name = command.wire_name.encode()
             names = {b"@all", name, name.partition(b"|")[0], *(b"@" + one.encode() for one in command.categories())}
+            names.add(_REDIS_NAMES.get(name, name))
             found: set[bytes] | None = set()
             for rule in self._selector.commands:
                 if rule[1:] in names:

@@ -6,6 +6,7 @@ are shown in the order in which they were given, as Redis does since 7.2.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, TypeAlias
 
@@ -26,6 +27,7 @@ NAME_BYTES_MAX: Final = 256
 _SYNTAX: Final = "Syntax error"
 _UNKNOWN: Final = "Unknown command or category name in ACL"
 _SHORT: Final = {b"allkeys": b"~*", b"allchannels": b"&*", b"allcommands": b"+@all", b"nocommands": b"-@all"}
+_PASSWORD: Final = re.compile(rb"(?s)(^|[\s(])[<>].*")
 _MARKS: Final = {READ | WRITE: b"~", READ: b"%R~", WRITE: b"%W~"}
 _WITHOUT_EFFECT: Final = frozenset({b"", b"sanitize-payload", b"skip-sanitize-payload"})
 """RESTORE always checks what it is given."""
@@ -52,9 +54,13 @@ def changed(user: User, rules: Sequence[bytes], entropy: Entropy) -> User:
         try:
             user = _with_rule(user, rule, entropy)
         except RuleError as error:
-            told = "(password)" if rule[:1] in b"<>" else shown(rule)
-            raise CommandError(f"Error in ACL SETUSER modifier '{told}': {error.message}") from None
+            raise CommandError(f"Error in ACL SETUSER modifier '{_told(rule)}': {error.message}") from None
     return user
+
+
+def _told(rule: bytes) -> str:
+    """For an error, which may end up in a log: as far as its first password."""
+    return shown(_PASSWORD.sub(rb"\1(password)", rule))
 
 
 def _joined(rules: Sequence[bytes]) -> Iterator[bytes]:
@@ -65,7 +71,7 @@ def _joined(rules: Sequence[bytes]) -> Iterator[bytes]:
         while first.startswith(b"(") and not parts[-1].endswith(b")"):
             word = next(words, None)
             if word is None:
-                raise CommandError(f"Unmatched parenthesis in acl selector starting at '{shown(first)}'.")
+                raise CommandError(f"Unmatched parenthesis in acl selector starting at '{_told(first)}'.")
             parts.append(word)
         yield b" ".join(parts)
 

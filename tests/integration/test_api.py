@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import shutil
+import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote
@@ -353,6 +354,18 @@ def test_a_user_who_is_removed_while_the_body_comes_writes_nothing(node, web):
     assert leaving("POST /raw/k", body()).refused == (503, "CLOSED")
     assert leaving("POST /raw/k", b"v").refused == (401, "WRONGPASS")
     assert ask(node, "DBSIZE") == 0
+
+
+def test_a_wrong_password_is_noted_although_its_client_has_left(node, web):
+    user(node, web, "hasty", "")
+
+    def is_noted():
+        return any(b"hasty" in one for one in ask(node, "ACL", "LOG"))
+
+    with socket.create_connection(("127.0.0.1", web.port), 30) as hasty:
+        hasty.sendall(b"GET /kv/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer hasty:wrong\r\n\r\n")
+        node.wait_until(lambda: b"name=http" in ask(node, "CLIENT", "LIST") or is_noted(), "it is being checked")
+    node.wait_until(is_noted, "it is noted")
 
 
 def test_raft_once_goes_by_the_rights_of_now(node, web):

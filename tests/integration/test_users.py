@@ -155,6 +155,49 @@ def test_what_follows_a_slow_login_in_its_packet_may_be_large(three, root, at):
     assert right.call("GET", "large").startswith("NOAUTH")
 
 
+def test_an_admin_who_is_switched_off_is_not_kept_by_a_change_of_her_own(three, root, at):
+    add(root, "eve", "role:admin")
+    hers = at(three, three.leader(), "eve")
+    hers.send(encode(["PING"]) + encode(["ACL", "SETUSER", "eve", "on", *[">takes a while"] * 3]))
+    hers.read()
+    root.ask("ACL", "SETUSER", "eve", "off")
+    hers.read()
+    with pytest.raises(ConnectionError):
+        hers.call("PING")
+    assert at(three, 0).call("AUTH", "eve", TOKEN).startswith("WRONGPASS")
+
+
+def test_the_connection_that_switches_its_own_user_off_stays(three, root, at):
+    add(root, "fay", "role:admin")
+    hers, other = (at(three, three.follower(), "fay") for _ in range(2))
+    hers.ask("ACL", "SETUSER", "fay", "off")
+    assert has_ended(other)
+    hers.ask("ACL", "SETUSER", "fay", "on")
+
+
+def test_a_rule_holds_for_the_other_names_of_its_command(three, root, at):
+    add(root, "gil", "+@all ~* -flushdb -del")
+    his = at(three, 0, "gil")
+    for words in (["CLEAR"], ["DELETE", "a"], ["MDEL", "a"]):
+        assert str(his.call(*words)).startswith("NOPERM")
+        assert "can't run" in his.call("EVAL", "return redis.call(unpack(ARGV))", 0, *words)
+
+
+def test_a_wrong_password_in_a_transaction_is_noted(root):
+    add(root, "hal", "")
+    root.ask("MULTI")
+    root.ask("AUTH", "hal", "wrong")
+    root.call("EXEC")
+    wait_until(lambda: any(b"hal" in one for one in root.ask("ACL", "LOG")), "it is noted")
+
+
+@pytest.mark.parametrize("rules", [["on >hunter2"], ["(~a", ">hunter2", "+get)"], ["(>hunter2"]])
+def test_an_error_shows_no_password_that_stands_within_a_rule(root, rules):
+    reply = root.call("ACL", "SETUSER", "ida", *rules)
+    assert reply.startswith("ERR")
+    assert "hunter2" not in reply
+
+
 def test_redis_py_and_our_client(three):
     with redis.Redis(port=three.ports[three.leader()], password="root", decode_responses=True) as theirs:
         theirs.acl_setuser("app", enabled=True, passwords=[f"+{TOKEN}"], categories=["+read", "+write", "+scripting"], keys=["app:*"])  # fmt: skip
@@ -235,6 +278,7 @@ def test_a_node_that_has_missed_the_first_users_lets_no_stranger_at_the_data(clu
     away = cluster.follower()
     cluster.kill(away)
     root = at(cluster, cluster.leader())
+    assert root.call("ACL", "DELUSER", "nobody") == 0  # no change, so none to confirm
     assert root.call("ACL", "SETUSER", "default", f">{TOKEN}").startswith("PARTIAL")
     others = cluster.running
     for place in others:

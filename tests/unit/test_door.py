@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 
 import raftkv.server.commands  # noqa: F401 -- fills the table
+from raftkv.access.users import User
 from raftkv.clock import SystemClock
 from raftkv.config import Secret, Settings
 from raftkv.server.access import Guard
@@ -95,6 +96,18 @@ def test_every_command_is_answered_loading_in_its_place():
         assert await reader.readexactly(2 * len(LOADING)) == 2 * LOADING
         writer.write(b"EC\r\n")
         assert await reader.readexactly(len(LOADING)) == LOADING
+        writer.close()
+
+    run(scenario)
+
+
+def test_what_a_user_may_not_do_is_refused_and_noted():
+    async def scenario(door, connect):
+        door.node.guard.adopt({"default": User(enabled=True, nopass=True)})
+        reader, writer = await connect()
+        writer.write(b"GET k\r\n")
+        assert (await reader.readline()).startswith(b"-NOPERM")
+        door.node.guard.trail.refused.assert_called_once()
         writer.close()
 
     run(scenario)

@@ -57,6 +57,8 @@ class Guard:
         """Tells this process' callers of scripts from those of others."""
         self.trail = Trail(settings.node_id, settings.data_dir, clock)
         self.users: Mapping[str, User] = {DEFAULT_NAME: DEFAULT}
+        self.proposed: dict[int, Mapping[str, User]] = {}
+        """By the id of a client that changes users: what it wants them to be."""
         self.sure = False
         """This node has caught up with a leader since it started, and since it last lost one."""
         self.catch_up: Callable[[], Awaitable[object]] = _at_once
@@ -88,7 +90,7 @@ class Guard:
             self._become(client, name)
             return True
         if self.users == {DEFAULT_NAME: DEFAULT} and (self.sure or name == DEFAULT_NAME):
-            raise self._wrong(client, word)
+            raise self.failed_login(client, word)
         return False
 
     async def log_in_slowly(self, client: Client, word: bytes, password: bytes) -> None:
@@ -101,7 +103,7 @@ class Guard:
             if not (self.sure or self._is_right(name, password)):
                 await self.catch_up()
         if not self._is_right(name, password):
-            raise self._wrong(client, word)
+            raise self.failed_login(client, word)
         self._become(client, name)
 
     def _is_right(self, name: str, password: bytes) -> bool:
@@ -112,7 +114,8 @@ class Guard:
             return True
         return user.nopass or self._verifier.recognises(password, user.passwords)
 
-    def _wrong(self, client: Client, name: bytes) -> AuthError:
+    def failed_login(self, client: Client, name: bytes) -> AuthError:
+        """Count and note it; what the client is told."""
         self._metrics.auth_failures += 1
         self._note(client, Refusals("auth", "toplevel", b"AUTH", name[:NAME_BYTES_MAX].decode(errors="replace")))
         return AuthError("invalid username-password pair or user is disabled.", code="WRONGPASS")
@@ -145,7 +148,8 @@ class Guard:
             return False
         gave_none = before.nopass and not (client.user == DEFAULT_NAME and self.settings.requirepass)
         locked_out = (before.enabled and not user.enabled) or (gave_none and not user.nopass)
-        return _hold_to(client, user) and (client.changes_users or not locked_out)
+        by_itself = self.proposed.get(client.id, {}).get(client.user) == user
+        return _hold_to(client, user) and (by_itself or not locked_out)
 
     def set_sure(self, sure: bool) -> None:
         """Whoever is still logged in when the node becomes sure was let in rightly."""

@@ -144,14 +144,24 @@ class Registrar:
     async def change(self, client: Client, edit: Edit) -> None:
         """Until every member holds its clients to the change. Raises PartialError when some have not said so."""
         rights = client.account.selectors
+        proposed: dict[str, User] = {}
 
         def if_still_allowed(users: Mapping[str, User]) -> Mapping[str, User]:
             # Else an admin who is being removed could come back by a change that has waited for its turn.
             if client.closing or client.account.selectors != rights:
                 raise AuthError("this user was changed while the command waited; nothing was done", code="NOPERM")
-            return edit(users)
+            edited = edit(users)
+            proposed.update(edited)
+            return edited
 
-        index = await self._order(f"{client.user}@{client.address}", if_still_allowed)
+        self._guard.proposed[client.id] = proposed
+        try:
+            if index := await self._order(f"{client.user}@{client.address}", if_still_allowed):
+                await self._enforced_by_all(index)
+        finally:
+            del self._guard.proposed[client.id]
+
+    async def _enforced_by_all(self, index: int) -> None:
         status = self._raft.status()
         works = {status.node_id: self._enforced(index)} | {peer: self._confirmed(peer, index) for peer in status.peers}
         answers = await asyncio.gather(*works.values(), return_exceptions=True)

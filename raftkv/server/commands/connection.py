@@ -5,6 +5,7 @@ Source: https://redis.io/docs/latest/commands/?group=connection (7.0).
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -123,7 +124,17 @@ def _logged_in(context: ServerContext, user: bytes, password: bytes, then: Calla
         await guard.log_in_slowly(client, user, password)
         return then()
 
-    return then() if guard.log_in(client, user, password) else later()
+    def ended(task: asyncio.Task[Reply]) -> None:
+        if task.cancelled():  # the client has learnt all the same that its password was not recognised
+            guard.failed_login(client, user)
+        else:
+            task.exception()  # its connection may be gone, and an error that nobody has read would halt the node
+
+    if guard.log_in(client, user, password):
+        return then()
+    login = asyncio.ensure_future(later())
+    login.add_done_callback(ended)
+    return login
 
 
 @command("AUTH", arity=-2, flags=_NO_AUTH, group="connection", since="1.0.0", scope="server",

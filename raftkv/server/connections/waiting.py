@@ -164,6 +164,7 @@ class Waiting(asyncio.Protocol):
                 reply: Reply = command.function(ServerContext(cast("Node", node), self.client), argv)
                 return reply
         except RaftKVError as error:  # as the node would answer
+            node.guard.note(self.client, error)
             return error
         self._misled = self._misled or _sets_state(command)
         return LoadingError(f"raftkv is loading its data from disk ({node.progress.picture()}); nothing was done")
