@@ -4,7 +4,8 @@ One of each format version that there ever was, with what is in it beside it as 
 again: a version that is raised gets further files, under the new number, and the old ones must stay readable
 (tests/unit/test_golden.py). So this makes only what is not there.
 
-``snapshot-1-state-1`` was written before there were alarms, by this program at commit 67d302b, without the last entry.
+``snapshot-1-state-1`` was written before there were alarms, by this program at commit 67d302b, without the last entry;
+``snapshot-1-state-2-keys-2-streams`` by the code of commit 0d5f867.
 """
 
 from __future__ import annotations
@@ -372,10 +373,10 @@ def current() -> Iterator[tuple[str, Any]]:
         version = state_version(state(*more))
         name = f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{version}"
         yield name, lambda path, more=more: write_snapshot(path, *more)
-    yield (
-        f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-2",
-        lambda path: write_snapshot(path, together(*(row.encode().split() for row in STREAM))),
-    )
+    streams = together(*(row.encode().split() for row in STREAM))
+    name = f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-2"
+    yield name, lambda path: write_snapshot(path, streams)  # it has none: the alarm refuses them
+    yield f"{name}-streams", lambda path: write_snapshot(path, room, streams)
     yield (
         f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-{raftkv.store.dump.VERSION}",
         lambda path: write_snapshot(path, room, together(*(row.encode().split() for row in DOCUMENTS))),
