@@ -10,7 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.errors import BusyError, NoLeaderError, UnknownOutcomeError
-from raftkv.machine.batch import DIGEST, OPEN, PLAIN, TICK, TXN, Group, commands_in, groups, stamp_of
+from raftkv.machine.batch import ALARM, DIGEST, OPEN, PLAIN, TICK, TXN, Group, commands_in, groups, stamp_of
+from raftkv.machine.events import Events
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import filling
 from raftkv.protocol.encoder import encode_commands
@@ -391,3 +392,16 @@ def test_what_the_server_itself_proposes_is_a_group():
     world.commit()
     assert got == [(1, None), (None, None)], "a tick tells its index"
     assert world.counted == []
+
+
+def test_a_script_behind_an_alarm_does_the_same_on_a_node_whose_changes_are_observed():
+    world, observed = World(), StateMachine()
+    observed.observe(Events(lambda: observed.keyspace, lambda *_: None), wanted=True)
+    alarm = Group(ALARM, 0, 1, encode_commands([[b"RAISE", b"n2", b"NOSPACE", b"full"]]))
+    world.add(GroupTicket(alarm, [], 2, lambda *_: None), Asked([[b"EVAL", b"redis.call('SET', 'k', 1)", b"0"]]))
+    world.turn()
+    while world.on_their_way:
+        world.commit()
+    for index, entry in enumerate(world.entries, 1):
+        observed.apply(index, entry)
+    assert observed.digest() == world.machine.digest()

@@ -14,7 +14,7 @@ from raftkv.clock import Clock
 from raftkv.consensus.messages import ENTRY_BYTES_MAX
 from raftkv.errors import BusyError, RaftKVError
 from raftkv.machine.answers import Apart
-from raftkv.machine.batch import DIGEST, TICK, TXN, WAITING, Group, encode_group, header, plain
+from raftkv.machine.batch import ALARM, DIGEST, TICK, TXN, WAITING, Group, encode_group, header, plain
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.vocabulary import GROUP_VERSIONS, UNSEEN, version_for
 from raftkv.protocol.encoder import encode_commands
@@ -137,6 +137,8 @@ class Proposer:
             taken.append(waiting.popleft())
             size += raw_size
             commands += ticket.count
+            if ticket.group is not None and ticket.group.kind == ALARM:
+                break  # a script behind it in this entry would heed it only on nodes whose changes are observed
         self._waiting_bytes -= size
         self._waiting_commands -= commands
         return taken
