@@ -106,15 +106,21 @@ def object_freq(ctx: Context, argv: Argv) -> Reply:
     "OBJECT HELP", arity=2, flags="", group="generic", since="6.2.0",
     summary="What the sub-commands of OBJECT are.",
 )  # fmt: skip
-def object_help(_ctx: Context, _argv: Argv) -> Reply:
+def object_help(ctx: Context, _argv: Argv) -> Reply:
+    if ctx.keyspace.local:
+        frequency = "The logarithmic counter of its uses, under an LFU policy."
+        idle = "Seconds since it was used, under a limit or policy of memory."
+    else:  # true of a log entry, whose replies must never change
+        frequency = "Refused: access frequency is not tracked."
+        idle = "Always 0: reads leave no trace in the replicated state."
     return [
         "OBJECT <subcommand> [<arg> ...]. Subcommands are:",
         "ENCODING <key>",
         "    The encoding that Redis would use for the value.",
         "FREQ <key>",
-        "    The logarithmic counter of its uses, under an LFU policy.",
+        f"    {frequency}",
         "IDLETIME <key>",
-        "    Seconds since it was used, under a limit or policy of memory.",
+        f"    {idle}",
         "REFCOUNT <key>",
         "    Always 1: values are not shared.",
         "HELP",

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from raftkv.commands.registry import Argv, Context
+from raftkv.commands.registry import TABLE, Argv, Context
 from raftkv.store.rdb_documents import MODULE
 
 CARRIERS: Final = frozenset(b"EVAL EVALSHA EVALSHA_RO EVAL_RO FCALL FCALL_RO FUNCTION RESTORE SCRIPT".split())
@@ -20,8 +20,9 @@ _NAME: Final = re.compile(rb"""json\.(?<![^'"\[]json\.)[a-z]*(?![^'"\]])""")
 
 
 def _names_a_command(text: bytes) -> bool:
+    """Or only its beginning, as in ``'json.' .. verb``."""
     lower = text.lower()
-    return b"json." in lower and _NAME.search(lower) is not None
+    return b"json." in lower and any(name == b"json." or name in TABLE for name in _NAME.findall(lower))
 
 
 def shows_documents(argv: Argv) -> bool:

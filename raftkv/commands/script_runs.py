@@ -99,7 +99,7 @@ class ScriptRuns:
                 if special is _publish and self._reads:
                     raise CommandError(WRITES_REFUSED)
                 return special(ctx, argv)
-            if argv[0].upper().startswith(b"JSON.") and not knows_documents(ctx):
+            if _is_too_new(ctx, argv[0]):
                 raise CommandError("Unknown Redis command called from script")
             command = _find(argv)
             found = command.function, command.arity, command.write
@@ -117,7 +117,7 @@ class ScriptRuns:
 
     def _may(self, argv: Argv) -> int | None:
         """`redis.acl_check_cmd`: 1 or 0; None for what is no command."""
-        if not _known(argv[0]):
+        if not _known(argv[0]) or _is_too_new(self._ctx, argv[0]):
             return None
         caller = self._ctx.caller
         try:
@@ -169,10 +169,20 @@ _REFUSED: Final = frozenset(
 )
 """Commands about a node or a connection. Named here, and not looked up: a tool that replays a log has no such commands,
 and has to come to the same errors."""
+_OF_A_NODE: Final = {b"MEMORY": (b"DOCTOR", b"HELP", b"MALLOC-STATS", b"PURGE", b"STATS")}
+"""The same of sub-commands."""
+_UNKNOWN: Final = frozenset({b"CLEAR", b"DELETE", b"RAFT.AS"})
+"""These came after scripts did, and no script needs them. One that calls them must fail as it does on an older node."""
+
+
+def _is_too_new(ctx: Context, name: bytes) -> bool:
+    return name.upper().startswith(b"JSON.") and not knows_documents(ctx)
 
 
 def _known(name: bytes) -> bool:
     name = name.upper()
+    if name in _UNKNOWN:
+        return False
     return name in _REFUSED or name in _SPECIAL or (name in TABLE and TABLE[name].scope == "data")
 
 
@@ -185,7 +195,7 @@ def _find(argv: Argv) -> Command:
         if len(argv) < 2:
             raise CommandError("Wrong number of args calling Redis command from script")
         command = command.subcommands.get(argv[1].upper())
-        if command is None:
+        if command is None and argv[1].upper() not in _OF_A_NODE.get(name, ()):
             raise CommandError("Unknown Redis command called from script")
     if command is None or command.scope != "data" or "noscript" in command.flags:
         raise CommandError("This Redis command is not allowed from script")

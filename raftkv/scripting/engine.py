@@ -180,7 +180,7 @@ class Engine:
             return into(self._again.popleft(), self._resp, self._table)
         if words[0] == b"\0known":
             allowed = self._may(list(words[1:]))
-            return False if allowed is None else allowed
+            return False if allowed is None else None if allowed else 1  # no such command, not refused, refused
         if words[0] == b"\0resp":
             self._resp = int(words[1])
         elif not (self._again or self._again_silently):

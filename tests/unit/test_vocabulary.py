@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 import raftkv.fast
+import raftkv.server.commands
+from raftkv.commands.registry import all_commands
 from raftkv.errors import InvariantError
 from raftkv.machine.batch import PLAIN, TICK, VERSION, WATCH, Group, groups, header, plain, stamp_of
 from raftkv.machine.machine import StateMachine
@@ -16,6 +18,7 @@ from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.server.clients import Ticket
 from raftkv.server.clients.tickets import GroupTicket
 from raftkv.server.writes.proposer import version_of
+from tests.unit.json_nodes import Node
 
 
 def test_only_what_is_new_needs_the_new_version():
@@ -68,3 +71,50 @@ def test_a_later_version_is_refused():
     assert stamp_of(header(7)) == stamp_of(header(7, VERSION)) == 7
     with pytest.raises(InvariantError, match="upgrade it"):
         stamp_of(header(7, VERSION + 1))
+
+
+def test_only_commands_that_came_later_need_version_3():
+    logged = [one for one in all_commands() if any(sub.scope == "data" for sub in (one, *one.subcommands.values()))]
+    later = {one.name for one in logged if one.group != "json" and version_for([[one.name.encode()]]) > 2}
+    assert later == {"CLEAR", "DELETE", "RAFT.AS"}, "scripts in older entries must not know a new one: see below"
+
+
+@pytest.mark.parametrize("argument", [b"json.gz", b'{"task":"json.dumps"}', b"[json.null]"])
+def test_data_that_looks_like_a_json_command_stops_no_older_node(argument):
+    assert version_for([[b"EVAL", b"return 1", b"0", argument]]) == 2
+
+
+def called(function: str, line: str, node: Node):
+    return node.apply(["EVAL", f"return redis.{function}(unpack(ARGV))", 0, *line.split()], version=2)[0]
+
+
+@pytest.mark.parametrize("line", ["DELETE k", "clear", "Clear", "RAFT.AS a b EVAL c 0", "JSON.DEL k"])
+def test_a_script_in_an_old_entry_knows_no_later_command(line):
+    node = Node()
+    node("SET k v")
+    assert str(called("pcall", line, node)) == "ERR Unknown Redis command called from script"
+    assert "Invalid command passed" in str(called("acl_check_cmd", line, node))
+    assert node("GET k") == b"v"
+
+
+def test_help_in_an_entry_stays_as_it_was():
+    assert called("call", "OBJECT HELP", Node())[4:7:2] == [
+        "    Refused: access frequency is not tracked.",
+        "    Always 0: reads leave no trace in the replicated state.",
+    ]
+
+
+def test_a_script_gets_the_same_errors_without_the_commands_of_a_server(monkeypatch):
+    node = Node()
+    for command in all_commands():
+        for name, sub in list(command.subcommands.items()):
+            if command.scope == "data" and sub.scope != "data":
+                on_a_node = str(called("pcall", sub.full_name, node))
+                monkeypatch.delitem(command.subcommands, name)
+                assert str(called("pcall", sub.full_name, node)) == on_a_node
+
+
+@pytest.mark.soak
+def test_an_endless_script_is_stopped_where_older_nodes_stop_it():
+    endless = "while true do for i=1,10 do redis.acl_check_cmd('get') end redis.call('incr','n') end"
+    assert Node().apply(["EVAL", endless, 0], "GET n")[1] == b"1034922"

@@ -71,9 +71,9 @@ function redis.debug() end
 
 function redis.acl_check_cmd(...)
   if select("#", ...) == 0 then wrong("Please specify at least one argument for this redis lib call") end
-  local known = answer(host_call("\0known", ...))
-  if known == false then wrong("Invalid command passed to redis.acl_check_cmd()") end
-  return known == 1
+  local refused = answer(host_call("\0known", ...))
+  if refused == false then wrong("Invalid command passed to redis.acl_check_cmd()") end
+  return not refused -- in as many instructions as ever: their count decides where a script in the log is stopped
 end
 
 local shown = protect(redis)
