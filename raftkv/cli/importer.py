@@ -259,7 +259,7 @@ def _report(source: Import, counts: Counts, sent: int, seconds: float) -> dict[s
         "expired": counts.expired,
         "skipped": counts.left_out(),
         "truncated": counts.truncated,
-        "redis_version": source.facts.get("redis-ver"),
+        "redis_version": source.facts.get("redis-ver") or source.facts.get("valkey-ver"),
         "bytes": source.read_bytes,
         "seconds": round(seconds, 3),
     }

@@ -7,15 +7,16 @@ Redis (``aof-load-truncated``) what is before counts, and the rest is told. Anyt
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from raftkv.commands.registry import lookup
 from raftkv.errors import CommandError, ProtocolError
+from raftkv.offline.dialect import translated
 from raftkv.protocol.inline import split_inline
-from raftkv.store.keyspace import DATABASES
+from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.rdb_reader import STRING_BYTES_MAX, ImportedFileError, Skipped, Source, UnsupportedError
 
 LINE_BYTES_MAX: Final = 64
@@ -55,7 +56,7 @@ def read(
 
     A transaction over several databases comes as one for each run of commands of one database.
     """
-    database = 0
+    database, empty = 0, Keyspace()[0]
     queued: list[Replay] | None = None
     begun = at = source.at
     torn: int | None = None
@@ -69,18 +70,13 @@ def read(
                 queued = None
             elif name == b"SELECT":
                 database = _database(source, words)
-            elif (unsupported := _unsupported(words)) is not None:
-                if not skip_unsupported:
-                    raise UnsupportedError(
-                        f"{source.name} at offset {at}: {unsupported}; --skip-unsupported leaves such commands out, and names them"
-                    )
-                yield Skipped(name.decode(errors="backslashreplace")[:40], _key(words))
-            elif queued is None:
-                yield Replay(database, [words])
-            elif queued and queued[-1].database == database:
-                queued[-1].commands.append(words)
-            else:
-                queued.append(Replay(database, [words]))
+            elif (yield from _vetted(words, empty, f"{source.name} at offset {at}", skip=skip_unsupported)):
+                if queued is None:
+                    yield Replay(database, [words])
+                elif queued and queued[-1].database == database:
+                    queued[-1].commands.append(words)
+                else:
+                    queued.append(Replay(database, [words]))
             _check_size(source, begun if queued is not None else at)
             at = source.at
     except _EndError:
@@ -100,13 +96,30 @@ def _check_size(source: Source, begun: int) -> None:
         raise source.wrong(f"a transaction of more than {2 * STRING_BYTES_MAX} bytes")
 
 
-def _unsupported(words: list[bytes]) -> str | None:
-    """Why raftkv cannot do this command; None when it can."""
+def _vetted(words: list[bytes], empty: Database, where: str, *, skip: bool) -> Generator[Skipped, None, bool]:
+    """What raftkv cannot do of this command; returns whether it is to be run. Raises UnsupportedError."""
     try:
-        command = lookup(words)
+        for one in translated(words, empty):
+            if not isinstance(one, Skipped):
+                _check_known(one)
+            elif skip:
+                yield one
+            else:
+                raise one.refused(where)
     except CommandError as error:
-        return error.message
-    return None if command.scope == "data" else f"'{command.full_name.lower()}' does nothing to data here"
+        if not skip:
+            raise UnsupportedError(
+                f"{where}: {error.message}; --skip-unsupported leaves such commands out, and names them"
+            ) from None
+        yield Skipped(words[0].upper().decode(errors="backslashreplace")[:40], _key(words))
+        return False
+    return True
+
+
+def _check_known(words: list[bytes]) -> None:
+    command = lookup(words)
+    if command.scope != "data":
+        raise CommandError(f"'{command.full_name.lower()}' does nothing to data here")
 
 
 def _key(words: list[bytes]) -> str:

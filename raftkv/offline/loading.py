@@ -15,8 +15,9 @@ from raftkv.commands.registry import Argv, Context
 from raftkv.errors import RaftKVError
 from raftkv.machine.runner import Runner
 from raftkv.offline.aof import Replay
+from raftkv.offline.dialect import translated
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.rdb_reader import Library
+from raftkv.store.rdb_reader import Library, Skipped
 from raftkv.store.rebuild import Piece, commands, pieces
 
 _BEFORE_ALL_DEADLINES: Final = INT64_MIN
@@ -51,14 +52,23 @@ class Loaded:
         """Run commands, or add a key or a library of the RDB in front of them."""
         if isinstance(event, Library):
             event = Replay(0, [[b"FUNCTION", b"LOAD", b"REPLACE", event.text]])
-        if isinstance(event, Piece):
-            if event.expire_at_ms is not None:
-                event = event._replace(expire_at_ms=max(1, event.expire_at_ms))
-            todo = list(commands(event))
-        else:
-            todo = event.commands
+        if isinstance(event, Replay):
+            for argv in event.commands:
+                self._replay(event.database, argv)
+            return
+        if event.expire_at_ms is not None:
+            event = event._replace(expire_at_ms=max(1, event.expire_at_ms))
         self._context.db_index = event.database
-        self.failed += sum(isinstance(reply, RaftKVError) for reply in self._runner.run(self._context, todo))
+        replies = self._runner.run(self._context, list(commands(event)))
+        self.failed += sum(isinstance(reply, RaftKVError) for reply in replies)
+
+    def _replay(self, database: int, argv: Argv) -> None:
+        try:
+            for one in translated(argv, self.keyspace[database]):
+                if not isinstance(one, Skipped):  # the reader of the file has told of that
+                    self.run(database, one, self._context.wall_ms)
+        except RaftKVError:
+            self.failed += 1
 
     def run(self, database: int, argv: Argv, now_ms: int) -> None:
         """One more command, at a later time. Raises CommandError."""

@@ -20,9 +20,10 @@ from typing import Final, TypeAlias
 from raftkv.commands.args import INT64_MAX, shown
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError, RaftKVError
+from raftkv.offline.dialect import translated
 from raftkv.offline.loading import Loaded
 from raftkv.store.keyspace import DATABASES, Database, type_name
-from raftkv.store.rdb_reader import Library, UnsupportedError
+from raftkv.store.rdb_reader import Library, Skipped, UnsupportedError
 from raftkv.store.rebuild import Piece, commands, cut, elements_of
 
 Place: TypeAlias = tuple[int, bytes]
@@ -89,36 +90,51 @@ class Mirror:
             name = event.key if isinstance(event, Piece) else event.text.partition(b"\n")[0]
             raise RaftKVError(f"raftkv cannot load '{shown(name)}' as Redis has it: remove it there, and try again")
 
-    def run(self, source: int, argv: Argv, now_ms: int, batch: Batch) -> None:
-        """Add the effect of a command to ``batch``; ``now_ms`` is Redis' time. Raises UnsupportedError."""
-        database, libraries = self._database(source), self._keyspace.library.functions
-        changed = self._changed
-        changed.clear()
+    def run(self, source: int, argv: Argv, now_ms: int, batch: Batch) -> list[Skipped]:
+        """Add the effect of a command to ``batch``, but for what is returned. Raises UnsupportedError.
+
+        ``now_ms`` is Redis' time.
+        """
+        left_out: list[Skipped] = []
+        wrote = False
         try:
-            command = lookup(argv)
-            keys = command.keys_of(argv)
-            absent = [key for key in keys if key not in database]
-            deadlines = [database.expiries.get(key, INT64_MAX) for key in keys]
-            self._loaded.run(source, argv, now_ms)
+            for one in translated(argv, self._database(source)):
+                if isinstance(one, Skipped):
+                    left_out.append(one)
+                else:
+                    wrote |= self._run(source, one, now_ms, batch)
         except CommandError as error:
             raise UnsupportedError(
                 f"Redis did '{shown(b' '.join(argv[:2]))}', and raftkv answers: {error}; --skip-unsupported leaves such "
                 "commands out, and names them"
             ) from None
+        batch.writes += wrote or bool(left_out)
+        return left_out
+
+    def _run(self, source: int, argv: Argv, now_ms: int, batch: Batch) -> bool:
+        """Whether it counts as a write. Raises CommandError."""
+        database, libraries = self._database(source), self._keyspace.library.functions
+        changed = self._changed
+        changed.clear()
+        command = lookup(argv)
+        keys = command.keys_of(argv)
+        absent = [key for key in keys if key not in database]
+        deadlines = [database.expiries.get(key, INT64_MAX) for key in keys]
+        self._loaded.run(source, argv, now_ms)
         if self._keyspace.library.functions is not libraries:
             changed.update(
                 (LIBRARIES, name) for name, _ in libraries.items() ^ self._keyspace.library.functions.items()
             )
         if not changed:
-            return
+            return False
         batch.changed |= changed
-        batch.writes += not (command.name in {"DEL", "UNLINK"} and max(deadlines) <= now_ms)
+        wrote = not (command.name in {"DEL", "UNLINK"} and max(deadlines) <= now_ms)
         named = {(self._targets.get(source), key) for key in keys}
         after = [database.expiries.get(key, INT64_MAX) for key in keys]
         until_ms = min(deadlines + after, default=0)
         if command.name in _NOT_PASSED_ON or until_ms <= batch.soon_ms or not self._is_plain(named, absent, batch):
             batch.whole |= changed
-            return
+            return wrote
         # The cluster may have a key of its own by a name that is new to Redis; and Redis before 7 sends relative times.
         steps = [[b"DEL", *absent], argv] if absent else [argv]
         for key, old, new in zip(keys, deadlines, after, strict=True):
@@ -126,6 +142,7 @@ class Mirror:
                 steps.append([b"PEXPIREAT", key, b"%d" % new])
         batch.steps += [(self._targets[source], words) for words in steps]
         batch.valid_until_ms = min(batch.valid_until_ms, until_ms)
+        return wrote
 
     def _is_plain(self, named: set[tuple[int | None, bytes]], absent: list[bytes], batch: Batch) -> bool:
         """Whether the command that has just run will find in the cluster what it found here."""

@@ -10,12 +10,14 @@ from typing import Any, Final
 from raftkv.documents import text
 from raftkv.documents.document import TYPE_NAME, Document
 from raftkv.errors import RaftKVError
-from raftkv.store.rdb import CRC64
-from raftkv.store.rdb_reader import VERSION_MAX, RdbReader, Source
+from raftkv.store.rdb import CRC64, VERSION
+from raftkv.store.rdb_reader import RdbReader, Source
 from raftkv.store.sets import IndexedSet
 from raftkv.store.stream_files import Words
 from raftkv.store.zset import ZSet
 
+_VERSION_MAX: Final = 11
+"""Lower than that of imports, and to stay so: a log in which RESTORE refused a payload must replay to the same state."""
 _FOOTER_BYTES: Final = 10
 """Version and checksum."""
 _CHECKSUM_BYTES: Final = 8
@@ -37,13 +39,23 @@ class PayloadError(RaftKVError):
     """It has a right checksum, but is no value that there can be."""
 
 
+def version_of(payload: bytes) -> int:
+    """That of its writer's RDB files."""
+    return int.from_bytes(payload[-_FOOTER_BYTES:-_CHECKSUM_BYTES], "little")
+
+
+def backdated(payload: bytes) -> bytes:
+    """The same content under the version that raftkv writes."""
+    body = payload[:-_FOOTER_BYTES] + VERSION.to_bytes(2, "little")
+    return body + int(CRC64.calc(body)).to_bytes(_CHECKSUM_BYTES, "little")
+
+
 def is_whole(payload: bytes) -> bool:
     """Whether it is of a known version and undamaged."""
-    version = int.from_bytes(payload[-_FOOTER_BYTES:-_CHECKSUM_BYTES], "little")
     checksum = int.from_bytes(payload[-_CHECKSUM_BYTES:], "little")
     return (
         len(payload) > _FOOTER_BYTES
-        and version <= VERSION_MAX
+        and version_of(payload) <= _VERSION_MAX
         and int(CRC64.calc(payload[:-_CHECKSUM_BYTES])) == checksum
     )
 

@@ -1,10 +1,10 @@
-"""Redis' RDB files, versions 1 to 11 (Redis up to 7.2), read as a stream: large values come in pieces.
+"""RDB files of Redis up to 8.8 and Valkey up to 9.1, read as a stream: large values come in pieces.
 
 Written after rdb.h, rdb.c and t_stream.c of Redis. We looked for a reader to use instead: the one that is maintained
 (rdb-py 0.4) leaves out streams without a word, gives the checksum without comparing it, and reads only whole files by
 name, not what stands before an append-only file.
 
-What raftkv has no type for (modules other than RedisJSON) is an error, or is told and passed over (:class:`Skipped`).
+What raftkv has not (most modules, deadlines of hash fields) is an error, or is told and passed over (:class:`Skipped`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import anycrc
 from raftkv.documents.document import TYPE_NAME
 from raftkv.documents.text import parse
 from raftkv.errors import CommandError, RaftKVError
-from raftkv.store import rdb_documents
+from raftkv.store import rdb_documents, rdb_newer
 from raftkv.store.packed import PackedError, Unpack, intset, listpack, lzf, ziplist, zipmap
 from raftkv.store.rebuild import PIECE_BYTES_MAX, PIECE_ELEMENTS_MAX, Piece, element_bytes
 from raftkv.store.stream_files import BEFORE_7, REDIS_7_0, REDIS_7_2, Words
@@ -29,8 +29,8 @@ from raftkv.store.stream_files import read as read_stream
 
 MAGIC: Final = b"REDIS"
 VALKEY_MAGIC: Final = b"VALKEY"
-VERSION_MAX: Final = 11
-_OTHER_WAYS: Final = "Export it from its server as commands instead, or write it with an older Redis"
+VERSION_MAX: Final = 14
+VALKEY_VERSION: Final = 80
 READ_BYTES: Final = 256 * 1024
 STRING_BYTES_MAX: Final = 512 << 20
 """Redis' own limit (proto-max-bulk-len); a longer declaration is damage."""
@@ -38,6 +38,7 @@ STRING_BYTES_MAX: Final = 512 << 20
 _SLOT_INFO, _FUNCTION2, _FUNCTION, _MODULE_AUX, _IDLE, _FREQ, _AUX, _RESIZE, _EXPIRE_MS, _EXPIRE_S, _SELECT, _EOF = (
     range(0xF4, 0x100)
 )
+_KEY_METADATA = _VALKEY_SLOT_IMPORT = 0xF3
 _STRING, _LIST, _SET, _ZSET, _HASH, _ZSET2, _MODULE1, _MODULE2 = range(8)
 _ZIPMAP, _LIST_ZIPLIST, _SET_INTSET, _ZSET_ZIPLIST, _HASH_ZIPLIST, _QUICKLIST = range(9, 15)
 _HASH_LISTPACK, _ZSET_LISTPACK, _QUICKLIST2 = range(16, 19)
@@ -77,6 +78,13 @@ class Skipped:
     kind: str
     """module, module data, function, a command's name, empty list ..."""
     name: str
+
+    def refused(self, where: str) -> UnsupportedError:
+        """The error for those who did not ask for that."""
+        return UnsupportedError(
+            f"{where} holds what raftkv does not have: {self.kind} ({self.name}); "
+            "--skip-unsupported leaves such things out, and names them"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +189,10 @@ class RdbReader:
     """What the writer said of itself: redis-ver, ctime, used-mem ..."""
     _database: int = 0
     _expire_at_ms: int | None = None
+    _name: str = ""
+    """Of the key that is being read."""
+    _left_out: dict[str, Skipped] = field(default_factory=dict)
+    """Of that key, by kind."""
 
     def __iter__(self) -> Iterator[Piece | Skipped | Library]:
         source = self.source
@@ -199,17 +211,18 @@ class RdbReader:
     def _begin(self) -> None:
         source = self.source
         head = source.take(9)
-        if head.startswith(VALKEY_MAGIC):
-            raise ImportedFileError(f"{source.name} is an RDB file of Valkey 9 or later. {_OTHER_WAYS}")
-        if head[:5] != MAGIC or not head[5:].isdigit():
+        valkey = head.startswith(VALKEY_MAGIC)
+        digits = head.removeprefix(VALKEY_MAGIC if valkey else MAGIC)
+        if digits == head or not digits.isdigit():
             raise ImportedFileError(
                 f"{source.name} is no RDB file: it does not begin with {MAGIC.decode()} and a version"
             )
-        self.version = int(head[5:])
-        if not 1 <= self.version <= VERSION_MAX:
+        self.version = int(digits)
+        if not (self.version == VALKEY_VERSION if valkey else 1 <= self.version <= VERSION_MAX):
             raise ImportedFileError(
-                f"{source.name} is an RDB file of version {self.version}; versions 1 to {VERSION_MAX} are known (Redis up to "
-                f"7.2, Valkey up to 8), newer ones are of Redis 7.4 and later. {_OTHER_WAYS}"
+                f"{source.name} is an RDB file of version {self.version}; versions 1 to {VERSION_MAX} (Redis up to 8.8) "
+                f"and Valkey's {VALKEY_VERSION} (up to 9.1) are known. Have its server write an append-only file with "
+                "aof-use-rdb-preamble no, and import that"
             )
 
     def _end(self) -> None:
@@ -299,16 +312,17 @@ class RdbReader:
         elif code == _AUX:
             name, value = self.string(), self.string()
             self.facts[name.decode(errors="replace")] = value.decode(errors="replace")
-        elif code == _RESIZE:
-            self.length()
-            self.length()
+        elif code in {_RESIZE, _SLOT_INFO}:  # how many keys and deadlines to expect; in which slot
+            for _ in range(2 if code == _RESIZE else 3):
+                self.length()
         elif code == _FREQ:
             take(1)
         elif code == _IDLE:
             self.length()
         elif code == _MODULE_AUX:
-            yield self._unsupported("module data", _module_name(self.length()))
-            self._module_fields()
+            module, _form, _when = self.length(), self.length(), self.length()
+            if self._module_fields():  # one that is loaded and not in use writes that it has 0 of everything
+                yield self._unsupported("module data", _module_name(module))
         elif code == _FUNCTION:  # of the release candidates of Redis 7: library, engine and description come first
             name = self.string()
             self.string()
@@ -318,22 +332,38 @@ class RdbReader:
             self.string()
         elif code == _FUNCTION2:
             yield Library(self.string())
-        else:
-            raise self.source.wrong(f"an unknown mark {code:#x}, where a key has to begin")
 
     def _unsupported(self, kind: str, name: str) -> Skipped:
+        skipped = Skipped(kind, name)
         if not self.skip_unsupported:
-            raise UnsupportedError(
-                f"{self.source.name} at offset {self.source.at} holds a {kind} ({name}), which raftkv has not; "
-                "--skip-unsupported leaves such things out, and names them"
-            )
-        return Skipped(kind, name)
+            raise skipped.refused(f"{self.source.name} at offset {self.source.at}")
+        return skipped
 
     # ------------------------------------------------------------ keys
-    def _key(self, code: int) -> Iterator[Piece | Skipped]:
-        key = self.string()
+    def lacks(self, kind: str) -> None:
+        """The key that is being read has something that raftkv has not."""
+        self._left_out[kind] = self._unsupported(kind, self._name)
+
+    def dumped(self, key: bytes) -> Iterator[Piece | Skipped]:
+        """The source is no file, but what DUMP has answered for ``key``."""
+        try:
+            yield from self._key(self.take(1)[0], key)
+        except PackedError as error:
+            raise self.source.wrong(error.message) from error
+
+    def _key(self, code: int, key: bytes | None = None) -> Iterator[Piece | Skipped]:
+        if code == _VALKEY_SLOT_IMPORT and self.version == VALKEY_VERSION:
+            raise self.source.wrong("slots are being moved to this Valkey: import it when their migration has ended")
+        if annotated := code == _KEY_METADATA:
+            for _ in range(self.length()):
+                self.take(4)  # its class
+                self._module_fields()
+            code = self.take(1)[0]
+        key = self.string() if key is None else key
         expire_at_ms, self._expire_at_ms = self._expire_at_ms, None
-        name = key.decode(errors="backslashreplace")
+        name = self._name = key.decode(errors="backslashreplace")
+        if annotated:
+            self.lacks("key metadata of a module")
         if code == _MODULE2 and not self._is_document():
             yield self._unsupported("module", f"{name}, of {_module_name(self.length())}")
             self._module_fields()
@@ -342,8 +372,13 @@ class RdbReader:
         elif code in _PACKED or code in _ELEMENTS:
             kind, elements = self.value(code)
             yield from self._in_pieces(Piece(self._database, key, kind, [], expire_at_ms), elements)
+        elif code in (newer := rdb_newer.OF_VALKEY if self.version == VALKEY_VERSION else rdb_newer.OF_REDIS):
+            kind, read = newer[code]
+            yield from self._in_pieces(Piece(self._database, key, kind, [], expire_at_ms), read(self))
         else:
             raise self.source.wrong(f"key {name} is of unknown type {code}")
+        while self._left_out:
+            yield self._left_out.popitem()[1]
 
     def _in_pieces(self, whole: Piece, elements: Iterator[Any]) -> Iterator[Piece | Skipped]:
         """One ahead, so that the last piece can say that it is."""
@@ -357,11 +392,14 @@ class RdbReader:
             size += element_bytes(element)
         if held:
             yield whole._replace(elements=held, first=first)
-        else:  # Redis passes over them, too: an old fault of it wrote such
+        elif whole.kind not in self._left_out:  # Redis passes over them, too: an old fault of it wrote such
             yield Skipped(f"empty {whole.kind}", whole.key.decode(errors="backslashreplace"))
 
     def value(self, code: int) -> tuple[str, Iterator[Any]]:
-        """What TYPE answers for a value of type ``code``, and its elements, as a :class:`Piece` has them."""
+        """What TYPE answers for a value of type ``code``, and its elements, as a :class:`Piece` has them.
+
+        Types up to Redis 7.2 only: what this takes and refuses, RESTORE does, in old logs too.
+        """
         if code not in _ELEMENTS and code not in _PACKED:
             raise self.source.wrong(f"a value of unknown type {code}")
         if code in _ELEMENTS:
@@ -428,16 +466,20 @@ class RdbReader:
         yield text
 
     # ------------------------------------------------------------ what is passed over
-    def _module_fields(self) -> None:
+    def _module_fields(self) -> bool:
+        """Whether there was anything but the integer 0."""
+        used = False
         while (form := self.length()) != 0:
+            used |= form > 2
             if form in {1, 2}:
-                self.length()
+                used |= self.length() != 0
             elif form in {3, 4}:
                 self.source.take(4 if form == 3 else 8)
             elif form == 5:
                 self.string()
             else:
                 raise self.source.wrong(f"a field of a module of unknown form {form}")
+        return used
 
 
 _ELEMENTS: Final[dict[int, tuple[str, Callable[[RdbReader], Iterator[Any]]]]] = {

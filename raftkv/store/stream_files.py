@@ -16,8 +16,11 @@ from raftkv.store.stream import ID_MIN, Id, Stream, id_of, id_text
 Words: TypeAlias = tuple[bytes, ...]
 """A command without its key."""
 
-BEFORE_7, REDIS_7_0, REDIS_7_2 = 15, 19, 21
+BEFORE_7, REDIS_7_0, REDIS_7_2, REDIS_8_6, REDIS_8_8 = 15, 19, 21, 26, 27
 """Types in RDB files."""
+NOBODY: Final = b""
+"""The consumer of entries that were given back with XNACK; Redis shows them so."""
+PRODUCERS: Final = "ids of idempotent producers"
 _U64: Final = 1 << 64
 _ID_BYTES: Final = 16
 
@@ -40,7 +43,7 @@ def remade(stream: Stream) -> Iterator[Words]:
         for consumer in group.in_order():
             yield (b"XGROUP", b"CREATECONSUMER", name, consumer.name)
             for one in group.pending(consumer=consumer):
-                yield _claim(name, consumer.name, one.entry_id, one.delivered_ms, one.times)
+                yield claim(name, consumer.name, one.entry_id, one.delivered_ms, one.times)
 
 
 def _made_empty(last_id: Id) -> Words:
@@ -55,7 +58,8 @@ def _group(name: bytes, last_id: Id, read: int) -> Words:
     return (b"XGROUP", b"CREATE", name, id_text(last_id), b"ENTRIESREAD", b"%d" % read)
 
 
-def _claim(group: bytes, consumer: bytes, entry_id: Id, delivered_ms: int, times: int) -> Words:
+def claim(group: bytes, consumer: bytes, entry_id: Id, delivered_ms: int, times: int) -> Words:
+    """Makes an entry pending."""
     words = (b"XCLAIM", group, consumer, b"0", id_text(entry_id), b"TIME", b"%d" % delivered_ms)
     return (*words, b"RETRYCOUNT", b"%d" % times, b"JUSTID", b"FORCE")
 
@@ -67,6 +71,7 @@ class Reader(Protocol):
     def length(self) -> int: ...
     def string(self) -> bytes: ...
     def take(self, size: int, /) -> bytes: ...
+    def lacks(self, kind: str, /) -> None: ...
 
 
 def read(reader: Reader, code: int) -> Iterator[Words]:
@@ -90,6 +95,20 @@ def read(reader: Reader, code: int) -> Iterator[Words]:
     yield _counts(last_id, added, deleted_id)
     for _ in range(reader.length()):
         yield from _groups(reader, code)
+    if code >= REDIS_8_6:
+        _pass_producers(reader)
+
+
+def _pass_producers(reader: Reader) -> None:
+    """What XADD IDMP remembers in order to refuse duplicates."""
+    _seconds, _most = reader.length(), reader.length()
+    for _ in range(reader.length()):
+        reader.string()
+        for _ in range(reader.length()):
+            reader.lacks(PRODUCERS)
+            reader.string()
+            _id(reader)
+    _added, _refused = reader.length(), reader.length()
 
 
 def _id(reader: Reader) -> Id:
@@ -132,10 +151,16 @@ def _groups(reader: Reader, code: int) -> Iterator[Words]:
         pending[entry_id] = int.from_bytes(reader.take(8), "little"), reader.length()
     for _ in range(reader.length()):
         consumer = reader.string()
-        reader.take(16 if code == REDIS_7_2 else 8)  # when it was seen, and since 7.2 when it was active
+        reader.take(16 if code >= REDIS_7_2 else 8)  # when it was seen, and since 7.2 when it was active
         yield (b"XGROUP", b"CREATECONSUMER", name, consumer)
-        for _ in range(reader.length()):
-            entry_id = reader.take(_ID_BYTES)
-            if entry_id not in pending:
-                raise PackedError(f"an entry is pending for {consumer!r} and not for its group")
-            yield _claim(name, consumer, entry_id, *pending[entry_id])
+        yield from _claims(reader, name, consumer, pending)
+    if code >= REDIS_8_8:
+        yield from _claims(reader, name, NOBODY, pending)
+
+
+def _claims(reader: Reader, group: bytes, consumer: bytes, pending: dict[bytes, tuple[int, int]]) -> Iterator[Words]:
+    for _ in range(reader.length()):
+        entry_id = reader.take(_ID_BYTES)
+        if entry_id not in pending:
+            raise PackedError(f"an entry is pending for {consumer!r} and not for its group")
+        yield claim(group, consumer, entry_id, *pending[entry_id])

@@ -28,6 +28,7 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import Keyspace, type_name
 from raftkv.store.rdb_reader import ImportedFileError, Library, Skipped
 from raftkv.store.rebuild import Piece, commands, elements_of, live
+from raftkv.store.stream import Stream, id_text
 from tests.differential import old_rdb
 from tests.differential.harness import START_TIMEOUT_S
 from tests.ports import free_ports
@@ -58,12 +59,12 @@ INTEGERS = [
 
 
 @contextmanager
-def running(folder: Path, **settings: str) -> Iterator[redis.Redis]:
+def running(folder: Path, program: str = "redis-server", **settings: str) -> Iterator[redis.Redis]:
     (port,) = free_ports(1)
     words = ["--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--save", ""]
     words += [word for name, value in settings.items() for word in (f"--{name.replace('_', '-')}", value)]
     with (folder / "redis.log").open("ab") as log:
-        process = subprocess.Popen(["redis-server", *words], stdout=log, stderr=subprocess.STDOUT)
+        process = subprocess.Popen([program, *words], stdout=log, stderr=subprocess.STDOUT)
     client = redis.Redis(port=port)
     deadline = time.monotonic() + START_TIMEOUT_S
     try:
@@ -158,6 +159,17 @@ def value_in_redis(client: redis.Redis, key: bytes, kind: str) -> Any:
     raise AssertionError(kind)
 
 
+def stream_here(stream: Stream) -> Any:
+    groups = {
+        (name, id_text(group.last_id)): [
+            (id_text(one.entry_id), one.consumer.name, one.times) for one in group.pending()
+        ]
+        for name, group in stream.groups.items()
+    }
+    entries = [(id_text(entry_id), dict(zip(words[::2], words[1::2], strict=True))) for entry_id, words in stream]
+    return entries, id_text(stream.last_id), groups
+
+
 def contents_of(keyspace: Keyspace) -> Contents:
     found: Contents = {}
     for number, database in enumerate(keyspace.databases):
@@ -170,6 +182,8 @@ def contents_of(keyspace: Keyspace) -> Contents:
                 if kind == "list"
                 else set(elements)
                 if kind == "set"
+                else stream_here(value)
+                if kind == "stream"
                 else dict(elements)
             )
             found[number, key] = kind, shown, -1 if expire_at_ms is None else expire_at_ms
@@ -537,11 +551,11 @@ def test_the_sets_of_redis_72_are_read(tmp_path: Path) -> None:
     (tmp_path / "dump.rdb").write_bytes(o.rdb(11, o.key(b"s", 20, o.string(o.listpack([b"a", b"-7", b"x" * 200])))))
     machine, _ = imported(Import.of(tmp_path / "dump.rdb"), 1)
     assert contents_of(machine.keyspace) == {(0, b"s"): ("set", {b"a", b"-7", b"x" * 200}, -1)}
-    (tmp_path / "dump.rdb").write_bytes(o.rdb(12))
-    with pytest.raises(ImportedFileError, match="version 12; versions 1 to 11"):
+    (tmp_path / "dump.rdb").write_bytes(o.rdb(15))
+    with pytest.raises(ImportedFileError, match="version 15; versions 1 to 14"):
         list(Import.of(tmp_path / "dump.rdb"))
-    (tmp_path / "dump.rdb").write_bytes(b"VALKEY080" + bytes(20))
-    with pytest.raises(ImportedFileError, match="Valkey 9"):
+    (tmp_path / "dump.rdb").write_bytes(b"VALKEY081" + bytes(20))
+    with pytest.raises(ImportedFileError, match="version 81"):
         list(Import.of(tmp_path / "dump.rdb"))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -18,6 +19,8 @@ import redis
 
 from chaos.cluster import wait_until
 from raftkv.client import RaftKV
+from tests.differential import newer
+from tests.differential.groups import GROUPS
 from tests.differential.test_import import contents_of_redis, differences, fill, random_commands, running
 from tests.forks import FORKS
 from tests.ports import free_ports
@@ -290,3 +293,18 @@ def test_one_copy_in_and_out_again_to_a_file_and_a_running_redis(shared_cluster,
     source.execute_command("ACL", "SETUSER", "default", "-select")
     done = FORKS.run("export", url + "/3", "--from", shared_cluster.addresses[0])
     assert (done.returncode, "'select'" in done.stderr, source.dbsize()) == (1, True, 0)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("program", os.environ.get("REDIS_SERVERS", "redis-server").split())
+def test_random_writes_of_all_kinds_are_followed(make_cluster, follow, tmp_path, program):
+    """REDIS_SERVERS: the programs of other versions of Redis and Valkey."""
+    cluster, groups = make_cluster(1), (*GROUPS, newer.NEWER_VALUES, newer.NEWER_STREAMS)
+    with running(tmp_path, program, repl_diskless_sync_delay="0", stream_node_max_entries="4") as source:
+        newer.play(source, groups, range(6))
+        following = follow(cluster, f"redis://{address(source)}")
+        following.wait("following")
+        newer.play(source, groups, range(6, 30))
+        following.wait("safe")
+        assert following.end()["complete"]
+        assert not differences(newer.promised(contents(cluster)), newer.promised(contents_of_redis(source)))

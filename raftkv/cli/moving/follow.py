@@ -223,12 +223,16 @@ class Follower:
         batch, now_ms = Batch(self._target.now_ms + SOON_MS), self._clock.wall_ms() + self._ahead_ms
         for database, argv in steps:
             try:
-                self._mirror.run(database, argv, now_ms, batch)
+                lacking = self._mirror.run(database, argv, now_ms, batch)
             except UnsupportedError:
                 if not self._skip_unsupported:
                     raise
-                self._counts.take(Skipped(shown(argv[0]), shown(b"".join(argv[1:2]))), 0)
+                lacking = [Skipped(shown(argv[0]), shown(b"".join(argv[1:2])))]
                 batch.writes += 1
+            for one in lacking:
+                if not self._skip_unsupported:
+                    raise one.refused(f"Redis at {self._remote.name}")
+                self._counts.take(one, 0)
         if batch.changed or time.monotonic() - self._target.answered_at >= IDLE_S:
             self._target.deliver(self._mirror, batch)
         self._changes += batch.writes

@@ -193,6 +193,8 @@ def linked(remote: Remote, position: Position, *, copy_only: bool = False) -> It
             ask(connection, "REPLCONF", "capa", "eof", "capa", "psync2")
         except redis.ResponseError as error:
             raise _refused(remote.name, str(error)) from None
+        with suppress(redis.ResponseError):  # only Valkey asks; it hangs up on older replicas if a field has a deadline
+            ask(connection, "REPLCONF", "version", "9.0.0")
         if copy_only:
             with suppress(redis.ResponseError):  # before Redis 6.2
                 ask(connection, "REPLCONF", "rdb-only", "1")

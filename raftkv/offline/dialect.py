@@ -1,0 +1,180 @@
+"""What Redis up to 8.8 and Valkey 9 write to replicas and append-only files, said in commands that raftkv has.
+
+An application need not use anything new for this to matter: Redis 8 passes HINCRBYFLOAT on as HSETEX.
+
+A server writes down only what took effect. So conditions (IFEQ, FNX ...) have held, and are not looked at again.
+"""
+
+from __future__ import annotations
+
+import io
+import math
+from collections.abc import Callable, Collection, Iterator
+from typing import Final, TypeAlias
+
+from raftkv.commands.args import shown
+from raftkv.commands.registry import Argv
+from raftkv.errors import CommandError
+from raftkv.offline import dialect_streams
+from raftkv.store import payloads, rdb_documents
+from raftkv.store.keyspace import Database
+from raftkv.store.rdb_newer import FIELD_DEADLINES
+from raftkv.store.rdb_reader import ImportedFileError, RdbReader, Skipped, Source
+from raftkv.store.rebuild import Piece, commands, cut
+from raftkv.store.sets import IndexedSet
+from raftkv.store.zset import ZSet
+
+_Said: TypeAlias = Iterator[Argv | Skipped]
+
+_COMPARISONS: Final = frozenset({b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE"})
+_DEADLINES: Final = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
+
+
+def translated(argv: Argv, database: Database) -> _Said:
+    """Commands with the effect of ``argv``, and what they leave out. Raises CommandError.
+
+    Run each on ``database`` before asking for the next. What is left out does not depend on what that holds.
+    """
+    translate = _TRANSLATIONS.get(argv[0].upper())
+    if translate is None:
+        yield argv
+        return
+    try:
+        yield from translate(argv, database)
+    except (IndexError, ValueError) as error:
+        raise CommandError(f"'{shown(argv[0])}' has arguments that no known server writes") from error
+
+
+# ------------------------------------------------------------------ strings
+def _set(argv: Argv, _: Database) -> _Said:
+    at = 3
+    while at < len(argv):
+        if argv[at].upper() in _COMPARISONS:
+            argv = argv[:at] + argv[at + 2 :]
+        else:
+            at += 1
+    yield argv
+
+
+def _delete(argv: Argv, _: Database) -> _Said:
+    yield [b"DEL", argv[1]]
+
+
+def _msetex(argv: Argv, _: Database) -> _Said:
+    end = 2 + 2 * int(argv[1])
+    options = [word for word in argv[end:] if word.upper() not in {b"NX", b"XX"}]
+    for at in range(2, end, 2):
+        yield [b"SET", argv[at], argv[at + 1], *options]
+
+
+def _bitop(argv: Argv, database: Database) -> _Said:
+    operation = argv[1].upper()
+    if operation not in {b"DIFF", b"DIFF1", b"ANDOR", b"ONE"}:
+        yield argv
+        return
+    values: list[bytes] = [database.typed(key, bytes) or b"" for key in argv[3:]]
+    first, *others = (int.from_bytes(value, "little") for value in values)
+    rest = twice = 0
+    for bits in others:
+        twice |= rest & bits
+        rest |= bits
+    results = {b"DIFF": first & ~rest, b"DIFF1": rest & ~first, b"ANDOR": first & rest, b"ONE": (first ^ rest) & ~twice}
+    made = results[operation].to_bytes(max(map(len, values)), "little")
+    yield [b"SET", argv[2], made] if made else [b"DEL", argv[2]]
+
+
+# ------------------------------------------------------------------ hashes
+def _hsetex(argv: Argv, _: Database) -> _Said:
+    words = [word.upper() for word in argv]
+    start = words.index(b"FIELDS", 2) + 2
+    end = start + 2 * int(argv[start - 1])
+    if not _DEADLINES.isdisjoint(words[2:start] + words[end:]):
+        yield Skipped(FIELD_DEADLINES, shown(argv[1]))
+    yield [b"HSET", argv[1], *argv[start:end]]
+
+
+def _hgetdel(argv: Argv, _: Database) -> _Said:
+    yield [b"HDEL", argv[1], *argv[4:]]
+
+
+def _hpexpireat(argv: Argv, _: Database) -> _Said:
+    """All commands that give a field a deadline come as this one, and HDEL follows when it has passed."""
+    yield Skipped(FIELD_DEADLINES, shown(argv[1]))
+
+
+def _hpersist(_argv: Argv, _: Database) -> _Said:
+    return iter(())
+
+
+# ------------------------------------------------------------------ sorted sets
+def _members(database: Database, key: bytes) -> Collection[bytes]:
+    value = database.get(key)
+    return value.scores if isinstance(value, ZSet) else database.typed(key, IndexedSet) or ()
+
+
+def _zstore(argv: Argv, database: Database) -> _Said:
+    """With AGGREGATE COUNT a member scores the weights of the sets that it is in."""
+    keys = argv[3 : 3 + int(argv[2])]
+    options = [word.upper() for word in argv[3 + len(keys) :]]
+    after = {word: at + 1 for at, word in enumerate(options)}
+    if b"AGGREGATE" not in after or options[after[b"AGGREGATE"]] != b"COUNT":
+        yield argv
+        return
+    weights = map(float, options[after[b"WEIGHTS"] :][: len(keys)] if b"WEIGHTS" in after else [b"1"] * len(keys))
+    sets = [_members(database, key) for key in keys]
+    scores: dict[bytes, float] = {}
+    for members, weight in sorted(zip(sets, weights, strict=True), key=lambda one: len(one[0])):  # as Redis adds up
+        for member in members:
+            score = scores.get(member, 0) + weight
+            scores[member] = 0 if math.isnan(score) else score
+    if argv[0].upper() == b"ZINTERSTORE":
+        scores = {member: score for member, score in scores.items() if all(member in members for members in sets)}
+    for piece in cut(Piece(0, argv[1], "zset", list(scores.items()))):
+        yield from commands(piece)
+
+
+# ------------------------------------------------------------------ payloads
+def _restore(argv: Argv, _: Database) -> _Said:
+    key, life, payload = argv[1:4]
+    if payloads.is_whole(payload) and payload[0] != rdb_documents.MODULE:
+        yield [b"RESTORE", *argv[1:]]
+        return
+    source = Source(io.BytesIO(payload), f"the payload of '{shown(key)}'")
+    try:
+        events = list(RdbReader(source, skip_unsupported=True, version=payloads.version_of(payload)).dumped(key))
+    except ImportedFileError as error:
+        raise CommandError(error.message) from error
+    yield [b"DEL", key]  # also if what replaces it is left out
+    for event in events:
+        yield from [event] if isinstance(event, Skipped) else commands(event)
+    if int(life):
+        yield [b"PEXPIREAT" if b"ABSTTL" in map(bytes.upper, argv[4:]) else b"PEXPIRE", key, life]
+
+
+def _function(argv: Argv, _: Database) -> _Said:
+    """Libraries are dumped as they always were; only the version after them is new."""
+    if argv[1].upper() == b"RESTORE":
+        argv = [*argv[:2], payloads.backdated(argv[2]), *argv[3:]]
+    yield argv
+
+
+_TRANSLATIONS: Final[dict[bytes, Callable[[Argv, Database], _Said]]] = {
+    b"SET": _set,
+    b"DELEX": _delete,
+    b"MSETEX": _msetex,
+    b"BITOP": _bitop,
+    b"HSETEX": _hsetex,
+    b"HGETDEL": _hgetdel,
+    b"HPEXPIREAT": _hpexpireat,
+    b"HPERSIST": _hpersist,
+    b"ZUNIONSTORE": _zstore,
+    b"ZINTERSTORE": _zstore,
+    b"RESTORE": _restore,
+    b"RESTORE-ASKING": _restore,
+    b"FUNCTION": _function,
+    b"XADD": dialect_streams.trimming,
+    b"XTRIM": dialect_streams.trimming,
+    b"XDELEX": dialect_streams.xdelex,
+    b"XACKDEL": dialect_streams.xackdel,
+    b"XNACK": dialect_streams.xnack,
+}

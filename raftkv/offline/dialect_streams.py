@@ -1,0 +1,125 @@
+"""The commands on streams of :mod:`raftkv.offline.dialect`.
+
+Since Redis 8.2 whatever removes entries has a policy for the groups: KEEPREF leaves the entries pending, as ever; DELREF
+acknowledges them; ACKED spares those that some group is not done with.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+from itertools import islice, takewhile
+from typing import Final
+
+from raftkv.commands.args import INT64_MAX, shown
+from raftkv.commands.registry import Argv
+from raftkv.commands.stream_args import parse_id, parse_trim
+from raftkv.store.keyspace import Database
+from raftkv.store.rdb_reader import Skipped
+from raftkv.store.stream import ID_MAX, Id, Stream, id_text
+from raftkv.store.stream_files import NOBODY, PRODUCERS, claim, with_key
+
+_OPTION_WORDS: Final = {
+    b"NOMKSTREAM": 1, b"KEEPREF": 1, b"DELREF": 1, b"ACKED": 1, b"MAXLEN": 2, b"MINID": 2, b"LIMIT": 2, b"IDMPAUTO": 2,
+    b"IDMP": 3,
+}  # fmt: skip
+
+
+def trimming(argv: Argv, database: Database) -> Iterator[Argv | Skipped]:
+    """XADD and XTRIM. Redis makes ``~`` exact for its replicas, but leaves LIMIT in, for them to ignore."""
+    key, at, options = argv[1], 2, dict[bytes, Argv]()
+    while at < len(argv) and (word := argv[at].upper()) in _OPTION_WORDS:
+        end = at + _OPTION_WORDS[word] + (word in {b"MAXLEN", b"MINID"} and argv[at + 1] in {b"=", b"~"})
+        options[word], at = argv[at:end], end
+    if b"IDMP" in options or b"IDMPAUTO" in options:
+        yield Skipped(PRODUCERS, shown(key))
+    head = argv[:2] + options.get(b"NOMKSTREAM", [])
+    threshold = options.get(b"MAXLEN", []) + options.get(b"MINID", [])
+    if b"~" in threshold:
+        threshold += options.get(b"LIMIT", [])
+    if not threshold or options.keys().isdisjoint((b"DELREF", b"ACKED")):
+        yield head + threshold + argv[at:]
+        return
+    if argv[at:]:
+        yield head + argv[at:]
+    if stream := database.typed(key, Stream):
+        yield from _trimmed([b"XTRIM", key, *threshold], stream, spares=b"ACKED" in options)
+
+
+def _trimmed(xtrim: Argv, stream: Stream, *, spares: bool) -> Iterator[Argv]:
+    key, trim = xtrim[1], parse_trim(xtrim, adds=False)
+    ids: Iterator[Id] = _ids(stream)
+    if trim.by == b"MINID":
+        ids = takewhile(trim.below.__gt__, ids)
+    if spares:
+        read_by_all = min((group.last_id for group in stream.groups.values()), default=ID_MAX)
+        ids = (one for one in takewhile(read_by_all.__ge__, ids) if _is_done(stream, one))
+    gone = list(islice(ids, max(len(stream) - trim.most, 0)))
+    oldest = sum(one == other for one, other in zip(gone, _ids(stream), strict=False))
+    if gone and not spares:
+        yield from [[b"XACK", key, name, *map(id_text, gone)] for name in stream.groups]
+    yield [b"XTRIM", key, b"MAXLEN", b"%d" % (len(stream) - oldest)]
+    if gone[oldest:]:
+        yield [b"XDEL", key, *map(id_text, gone[oldest:])]
+
+
+def _ids(stream: Stream) -> Iterator[Id]:
+    return (block.id_at(place) for block in stream.blocks for place in range(block.live))
+
+
+def _is_done(stream: Stream, entry_id: Id) -> bool:
+    return all(entry_id <= group.last_id and group.find(entry_id) is None for group in stream.groups.values())
+
+
+def _parse_ids(words: Argv) -> tuple[list[Id], Argv]:
+    """``IDS count id ...``, and the options before and after it."""
+    words = [word.upper() for word in words]
+    at = words.index(b"IDS")
+    end = at + 2 + int(words[at + 1])
+    return [parse_id(raw) for raw in words[at + 2 : end]], words[:at] + words[end:]
+
+
+def _deleted(key: bytes, stream: Stream, entry_id: Id, options: Container[bytes]) -> Iterator[Argv]:
+    if b"DELREF" in options:
+        yield from [[b"XACK", key, name, id_text(entry_id)] for name in stream.groups]
+    if b"ACKED" not in options or _is_done(stream, entry_id):
+        yield [b"XDEL", key, id_text(entry_id)]
+
+
+def xdelex(argv: Argv, database: Database) -> Iterator[Argv]:
+    """XDEL with a policy."""
+    ids, options = _parse_ids(argv[2:])
+    if (stream := database.typed(argv[1], Stream)) is not None:
+        for entry_id in ids:
+            yield from _deleted(argv[1], stream, entry_id, options)
+
+
+def xackdel(argv: Argv, database: Database) -> Iterator[Argv]:
+    """XACK, and XDELEX of what was pending."""
+    key, name, (ids, options) = argv[1], argv[2], _parse_ids(argv[3:])
+    stream: Stream | None = database.typed(key, Stream)
+    if stream is None or name not in stream.groups:
+        return
+    for entry_id in ids:
+        if stream.groups[name].find(entry_id) is not None:
+            yield [b"XACK", key, name, id_text(entry_id)]
+            yield from _deleted(key, stream, entry_id, options)
+
+
+def xnack(argv: Argv, database: Database) -> Iterator[Argv]:
+    """Entries are given back: pending for nobody, and so long that any claim gets them."""
+    key, name, (ids, options) = argv[1], argv[2], _parse_ids(argv[3:])
+    stream: Stream | None = database.typed(key, Stream)
+    if stream is None or name not in stream.groups:
+        return
+    for entry_id in ids:
+        pending = stream.groups[name].find(entry_id)
+        if pending is None and b"FORCE" not in options:
+            continue
+        times = 0 if pending is None else pending.times
+        if b"RETRYCOUNT" in options:
+            times = int(options[options.index(b"RETRYCOUNT") + 1])
+        elif b"FATAL" in options:
+            times = INT64_MAX
+        elif b"SILENT" in options:
+            times = max(times - 1, 0)
+        yield with_key(claim(name, NOBODY, entry_id, 0, times), key)

@@ -1,0 +1,74 @@
+"""Values in the RDB files of Redis 7.4 to 8.8 and of Valkey 9. From type 22 on the two mean different things by a number.
+
+These are for imports alone. RESTORE must not learn them: a log in which it refused one has to replay to the same state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from raftkv.store import stream_files
+from raftkv.store.packed import PackedError, listpack
+from raftkv.store.stream_files import REDIS_8_6, REDIS_8_8, Reader
+
+Types: TypeAlias = dict[int, tuple[str, Callable[[Reader], Iterator[Any]]]]
+"""By number: what TYPE answers, and how to read the elements."""
+
+FIELD_DEADLINES: Final = "deadlines of hash fields"
+_TIME_BYTES: Final = 8
+_NEVER: Final = b"\xff" * _TIME_BYTES
+
+
+def _hash(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
+    reader.take(_TIME_BYTES)  # the first deadline, which stays when that was taken away
+    for _ in range(reader.length()):
+        if reader.length():
+            reader.lacks(FIELD_DEADLINES)
+        yield reader.string(), reader.string()
+
+
+def _packed_hash(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
+    reader.take(_TIME_BYTES)
+    words = listpack(reader.string())
+    if len(words) % 3:
+        raise PackedError(f"a hash with deadlines has {len(words)} words, not three for each field")
+    if any(at_ms != b"0" for at_ms in words[2::3]):
+        reader.lacks(FIELD_DEADLINES)
+    return zip(words[::3], words[1::3], strict=True)
+
+
+def _valkey_hash(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
+    for _ in range(reader.length()):
+        pair = reader.string(), reader.string()
+        if reader.take(_TIME_BYTES) != _NEVER:
+            reader.lacks(FIELD_DEADLINES)
+        yield pair
+
+
+def _array(reader: Reader) -> Iterator[bytes]:
+    """It is passed over."""
+    reader.lacks("array")
+    count = reader.length()
+    if reader.length():
+        reader.length()  # where ARINSERT goes on
+    for _ in range(count):
+        _index, form = reader.length(), reader.length()
+        if form in {0, 3}:
+            reader.string()
+        elif form in {1, 2}:  # an integer, a double
+            reader.take(8)
+        else:
+            raise PackedError(f"an element of an array of unknown form {form}")
+    return iter(())
+
+
+OF_REDIS: Final[Types] = {
+    24: ("hash", _hash),
+    25: ("hash", _packed_hash),
+    **{code: ("stream", partial(stream_files.read, code=code)) for code in (REDIS_8_6, REDIS_8_8)},
+    28: ("array", _array),
+}
+"""22 and 23 were written only by release candidates of 7.4."""
+OF_VALKEY: Final[Types] = {22: ("hash", _valkey_hash)}

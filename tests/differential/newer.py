@@ -1,0 +1,146 @@
+"""Traffic for servers after Redis 7.0, and the files that they write of it, kept so that tests need no such server.
+
+python -m tests.differential.newer PROGRAM...
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+import zipfile
+from collections.abc import Iterable
+from pathlib import Path
+from random import Random
+
+import redis
+
+from chaos.cluster import wait_until
+from tests.differential.grammar import Group
+from tests.differential.test_import import Contents, contents_of_redis, running
+from tests.ports import free_ports
+
+FILES = Path(__file__).with_name("files")
+LIBRARY = b"#!lua name=newer\nredis.register_function('newer', function() return 7 end)"
+_POLICY = "[KEEPREF | DELREF | ACKED]"
+_IDS = "IDS (1 <id> | 3 <id> <id> <id>)"
+_LIFE = "[KEEPTTL | EXAT 4102444800]"
+
+NEWER_VALUES = Group(
+    "newer values",
+    (
+        f"SET <key> <value> [(IFEQ | IFNE) <value> | IFDNE 0123456789abcdef] [GET] {_LIFE}", "DELEX <key> [IFNE <value>]",
+        "DELIFEQ <key> <value>", f"MSETEX 2 <key> <value> <key> <value> [NX | XX] {_LIFE}", "INCREX <key> [BYFLOAT 0.5]",
+        "BITOP (DIFF | DIFF1 | ANDOR | ONE) <key> <key>+", "HINCRBYFLOAT <hash> <value> 0.5", "HGETDEL <hash> FIELDS 1 <value>",
+        "HSETEX <hash> [FNX | FXX] [KEEPTTL] FIELDS 2 <value> <value> <value> <value> [KEEPTTL]",
+        "HEXPIRE <hash> 0 FIELDS 1 <value>", "HGETEX <hash> (PERSIST | PXAT 1) FIELDS 1 <value>",
+        "ZADD <set> (7 <value>)+", "SADD <set> <value>+",
+        "(ZUNIONSTORE | ZINTERSTORE) <set> 2 <set> <set> [WEIGHTS 0.1 -3] AGGREGATE (COUNT | MAX)",
+    ),
+    {
+        "key": (b"a", b"b", b"c", b"IFEQ", b"NX"), "hash": (b"h", b"FIELDS"), "set": (b"y", b"z", b"COUNT"),
+        "value": (b"1", b"25", b"EX", b"IFEQ", b"FIELDS"),
+    },
+)  # fmt: skip
+
+NEWER_STREAMS = Group(
+    "newer streams",
+    (
+        *("XADD s 1-* f v",) * 6, f"XADD s {_POLICY} MAXLEN (9 | ~ 9 [LIMIT 5]) 1-* ACKED v",
+        f"XTRIM s (MAXLEN [~] 6 | MINID <id>) {_POLICY}", "XGROUP CREATE s <group> 0 MKSTREAM",
+        *("XREADGROUP GROUP <group> (c | d) COUNT 4 [CLAIM 0 | NOACK] STREAMS s >",) * 3, "XACK s <group> <id>+",
+        f"XDELEX s {_POLICY} {_IDS}", f"XACKDEL s <group> {_POLICY} {_IDS}",
+        f"XNACK s <group> (SILENT | FAIL | FATAL) {_IDS} [RETRYCOUNT 5] [FORCE]",
+    ),
+    {"group": (b"g", b"IDS"), "id": tuple(b"1-%d" % number for number in range(14))},
+)  # fmt: skip
+
+LACKING = (
+    "HSET small a 1 b 2", "HEXPIREAT small 4102444800 FIELDS 1 a", f"HSET large a 1 b {'x' * 70}",
+    "HEXPIREAT large 4102444800 FIELDS 1 a", "HSETEX both EXAT 4102444800 FIELDS 1 a 1", "XADD once IDMP p i * f v",
+    "VADD vectors VALUES 2 1 2 e", "ARINSERT array short 1 2.5 a-longer-string", "SET last 1",
+)  # fmt: skip
+
+
+def send(client: redis.Redis, commands: Iterable[list[bytes]]) -> None:
+    """Whatever it answers: a server refuses what it does not know."""
+    pipeline = client.pipeline(transaction=False)
+    pipeline.response_callbacks = {}
+    for words in commands:
+        pipeline.execute_command(*words)
+    pipeline.execute(raise_on_error=False)
+
+
+def _is_replicated(words: list[bytes]) -> bool:
+    """Redis does not tell replicas that pending entries were read again; and its LSET takes 2**63 - 1 for -1."""
+    name = words[0].upper()
+    if name == b"XREADGROUP":
+        return words[-1] == b">" and words[-3].upper() == b"STREAMS"
+    return not (name == b"LSET" and b"9223372036854775807" in words)
+
+
+def play(client: redis.Redis, groups: Iterable[Group], seeds: range) -> None:
+    """Rounds of random writes. What each leaves is put aside in database 9, every other time by DUMP and RESTORE."""
+    writes = {name.encode() for name, one in client.command().items() if "write" in one["flags"]}
+    writes = (writes | {b"xgroup", b"eval"}) - {b"flushall", b"swapdb"}
+    for group in groups:
+        for seed in seeds:
+            drawn = [
+                one for one in group.generate(Random(seed), 70) if one[0].lower() in writes and _is_replicated(one)
+            ]
+            send(client, [one for words in drawn for one in ([b"MULTI"], words, [b"EXEC"])])  # so that none waits
+            for key in client.keys("*"):
+                aside = b"%b:%d:%b" % (group.name.encode(), seed, key)
+                if seed % 2:
+                    client.restore(key, 4102444800000, client.dump(key), replace=True, absttl=True)
+                client.pipeline().rename(key, aside).move(aside, 9).execute()
+    client.function_load(LIBRARY, replace=True)
+    client.function_restore(client.function_dump(), "FLUSH")
+
+
+def promised(contents: Contents) -> Contents:
+    """Without pending entries that were deleted."""
+    for kind, value, _ in contents.values():
+        if kind == "stream":
+            for pending in value[2].values():
+                pending[:] = [one for one in pending if one[0] in dict(value[0])]
+    return contents
+
+
+def _write_whole(client: redis.Redis) -> None:
+    play(client, (NEWER_VALUES, NEWER_STREAMS), range(8))
+
+
+def _write_lacking(client: redis.Redis) -> None:
+    client.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+    wait_until(lambda: client.cluster("INFO")["cluster_state"] == "ok", "the slots")
+    send(client, [line.encode().split() for line in LACKING])
+    for key in client.keys("*"):
+        client.restore(key + b"-restored", 0, client.dump(key))
+
+
+def record(program: str) -> None:
+    """An archive of what can be imported whole, and of what cannot; the latter of a cluster, for its marks of slots."""
+    files: dict[str, bytes] = {}
+    in_cluster = {"cluster_enabled": "yes", "cluster_port": str(free_ports(1)[0])}
+    for name, write, settings in (("whole", _write_whole, {}), ("lacking", _write_lacking, in_cluster)):
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            running(Path(folder), program, appendonly="yes", stream_node_max_entries="4", **settings) as client,
+        ):
+            write(client)
+            client.config_set("appendonly", "no")  # which flushes the file
+            client.save()
+            files[f"{name}.rdb"] = Path(folder, "dump.rdb").read_bytes()
+            files[f"{name}.aof"] = next(Path(folder).glob("*/*.incr.aof")).read_bytes()
+            if name == "whole":
+                files["whole.expected"] = repr(contents_of_redis(client)).encode()
+            info = client.info()
+    server = info.get("server_name", "redis")
+    with zipfile.ZipFile(FILES / f"{server}-{info[f'{server}_version']}.zip", "w", zipfile.ZIP_DEFLATED) as archive:
+        for name, content in files.items():
+            archive.writestr(name, content)
+
+
+if __name__ == "__main__":
+    for one in sys.argv[1:]:
+        record(one)

@@ -1,0 +1,133 @@
+"""Files of Redis 7.4 to 8.8 and Valkey 9 (see newer.py), compared with what those servers said that they held."""
+
+from __future__ import annotations
+
+import ast
+import io
+import zipfile
+
+import pytest
+
+from raftkv.errors import CommandError
+from raftkv.offline.aof import Replay
+from raftkv.offline.importing import Import
+from raftkv.offline.loading import Loaded
+from raftkv.offline.mirror import Batch, Mirror
+from raftkv.protocol.encoder import encode_commands
+from raftkv.protocol.parser import RequestParser
+from raftkv.store import payloads
+from raftkv.store.rdb_newer import FIELD_DEADLINES
+from raftkv.store.rdb_reader import ImportedFileError, Library, Skipped, UnsupportedError
+from raftkv.store.stream_files import PRODUCERS
+from tests.differential.newer import FILES, LIBRARY, promised
+from tests.differential.test_import import contents_of, differences
+
+NOW_MS = 4_000_000_000_000
+_HASHES = {"small": FIELD_DEADLINES, "large": FIELD_DEADLINES}
+_REDIS_8 = _HASHES | {"both": FIELD_DEADLINES, "once": PRODUCERS, "vectors": "module"}
+LEFT_OUT = {
+    "redis-7.4.7": _HASHES,
+    "redis-8.6.2": _REDIS_8,
+    "redis-8.8.0": _REDIS_8 | {"array": "array"},
+    "valkey-9.1.0": _HASHES | {"both": FIELD_DEADLINES},
+}
+servers = pytest.mark.parametrize("server", LEFT_OUT)
+forms = pytest.mark.parametrize("form", ["rdb", "aof"])
+
+
+def file(server, name):
+    with zipfile.ZipFile(FILES / f"{server}.zip") as archive:
+        return archive.read(name)
+
+
+def load(content, **options):
+    loaded, skipped = Loaded(NOW_MS), []
+    for event in Import(stream=io.BytesIO(content), **options):
+        (skipped.append if isinstance(event, Skipped) else loaded.take)(event)
+    assert not loaded.failed
+    return loaded, skipped
+
+
+def check(loaded, server):
+    expected = ast.literal_eval(file(server, "whole.expected").decode())
+    assert not differences(promised(contents_of(loaded.keyspace)), promised(expected))
+    assert loaded.functions() == [Library(LIBRARY)]
+
+
+@servers
+@forms
+def test_all_that_raftkv_has_comes_whole(server, form):
+    check(load(file(server, f"whole.{form}"))[0], server)
+
+
+def test_a_cluster_that_follows_is_sent_only_commands_that_it_has():
+    mirror, cluster = Mirror(None, NOW_MS), Loaded(NOW_MS)
+    cluster.take(Library(LIBRARY))
+    for event in Import(stream=io.BytesIO(file("redis-8.8.0", "whole.aof"))):
+        assert isinstance(event, Replay)
+        batch = Batch(NOW_MS)
+        for argv in event.commands:
+            assert not mirror.run(event.database, argv, NOW_MS, batch)
+        for database, argv in [*batch.steps, *mirror.whole(batch.whole)]:
+            cluster.run(max(database, 0), argv, NOW_MS)
+    check(cluster, "redis-8.8.0")
+    lacking = mirror.run(0, b"HSETEX h PXAT 9 FIELDS 1 a 1".split(), NOW_MS, Batch(0))
+    assert (lacking, (0, b"h") in mirror) == ([Skipped(FIELD_DEADLINES, "h")], True)
+
+
+@servers
+@forms
+def test_the_rest_is_refused_or_named(server, form):
+    content = file(server, f"lacking.{form}")
+    with pytest.raises(UnsupportedError, match=f"({'|'.join(LEFT_OUT[server])}).*--skip-unsupported"):
+        load(content)
+    loaded, skipped = load(content, skip_unsupported=True)
+    expected = {name + end: kind for name, kind in LEFT_OUT[server].items() for end in ("", "-restored")}
+    kinds = {"VADD": "module", "ARINSERT": "array"}
+    assert {one.name.removesuffix(", of vectorset"): kinds.get(one.kind, one.kind) for one in skipped} == expected
+    found = {key.decode(): one[1] for (_, key), one in contents_of(loaded.keyspace).items()}
+    assert found.keys() == {
+        "last",
+        "last-restored",
+        *(name for name in expected if expected[name] not in kinds.values()),
+    }
+    assert found["small"] == found["small-restored"] == {b"a": b"1", b"b": b"2"}
+    assert found["large"] == found["large-restored"] == {b"a": b"1", b"b": b"x" * 70}
+
+
+def test_of_modules_only_what_holds_something_is_named():
+    """Redis 8.8.0 wrote it with a module made for this: two types that save 0 and 1, and metadata on one key."""
+    loaded, skipped = load((FILES / "modules.rdb").read_bytes(), skip_unsupported=True)
+    assert set(skipped) == {Skipped("module data", "holds-one"), Skipped("key metadata of a module", "marked")}
+    assert contents_of(loaded.keyspace) == {
+        (0, b"marked"): ("string", b"v", 4102444800000),
+        (0, b"plain"): ("string", b"w", -1),
+    }
+
+
+@servers
+def test_restore_on_a_node_refuses_what_it_always_has(server):
+    dumped = {one[1]: one[3] for one in RequestParser().feed(file(server, "lacking.aof")) if one[0] == b"RESTORE"}
+    with pytest.raises(CommandError, match="payload version"):
+        Loaded(0).run(0, [b"RESTORE", b"k", b"0", dumped[b"last-restored"]], 0)
+    for name in LEFT_OUT[server]:
+        with pytest.raises(CommandError, match="Bad data format"):
+            Loaded(0).run(0, [b"RESTORE", b"k", b"0", payloads.backdated(dumped[f"{name}-restored".encode()])], 0)
+
+
+def test_a_valkey_that_has_only_a_part_of_some_slots_is_refused():
+    with pytest.raises(ImportedFileError, match="slots are being moved"):
+        load(b"VALKEY080\xf3", skip_unsupported=True)
+
+
+def test_damage_at_any_byte_is_told():
+    content = file("redis-8.8.0", "lacking.rdb")
+    for at, byte in enumerate(content[9:], 9):  # after the version: 14 would become 4, which has no checksum
+        with pytest.raises(ImportedFileError):
+            list(Import(stream=io.BytesIO(content[:at] + bytes([byte ^ 1]) + content[at + 1 :]), skip_unsupported=True))
+
+
+@pytest.mark.parametrize("line", [b"HSETEX h", b"MSETEX 2 a 1", b"XDELEX s IDS x", b"RESTORE k 0 \x63"])
+def test_commands_that_no_server_writes_are_refused(line):
+    with pytest.raises(UnsupportedError, match="offset 0"):
+        load(encode_commands([line.split()]))
