@@ -73,7 +73,8 @@ class Rights:
         for command in all_commands():
             first, last, step = command.keys
             judge = next((one for one in self._judges if one.arguments(command) is None), None)
-            if judge is not None and ((first == 1 and last in {1, -1}) or command.name == "PING"):
+            regular = first == 1 and last in {1, -1} and command.key_finder is None
+            if judge is not None and (regular or command.name == "PING"):
                 needed = _needed([word for use in uses_of(command) for word in use])
                 found[command.name.encode()] = (step if last < 0 else 0, judge.prefixes(needed))
         return found

@@ -43,9 +43,7 @@ def import_file(
     user: User = "",
     skip_unsupported: Annotated[
         bool,
-        typer.Option(
-            "--skip-unsupported", help="Leave out streams, modules and functions, and name what was left out."
-        ),
+        typer.Option("--skip-unsupported", help="Leave out what raftkv does not have, and name it."),
     ] = False,
     database: Annotated[
         list[str] | None,
@@ -59,7 +57,7 @@ def import_file(
     redis_password: RedisPassword = "",
     as_json: Annotated[bool, typer.Option("--json", help="Answer with JSON.")] = False,
 ) -> None:
-    """Import from Redis up to 7.2: a running one, RDB files, append-only files. Keys of the same name are replaced.
+    """Import from Redis up to 8.8 or Valkey up to 9.1: a running one, RDB files, append-only files. Keys of the same name are replaced.
 
     The file is checked to its end before anything is sent. Exit code 1 when something could not be imported.
     """

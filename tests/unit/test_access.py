@@ -62,6 +62,13 @@ def test_no_error_and_no_log_shows_a_password():
     assert redacted(words) == [*words[:4], *[b"(redacted)"] * 4, *words[8:]]
 
 
+@pytest.mark.parametrize(
+    "line", ["HELLO 3 SETNAME auth AUTH u", "ACL DRYRUN u AUTH", "RAFT.SESSION RUN 1 1 0 ACL SETUSER u"]
+)
+def test_nor_where_it_stands_within_another_command(line):
+    assert redacted([*line.encode().split(), b">hunter2"])[-1] == b"(redacted)"
+
+
 @pytest.mark.parametrize("name", [b"", b"a b", b"a\nuser", b"\xff", b"\x1b[2J", b"a" * 257])
 def test_names_that_a_list_or_a_file_could_not_show_are_refused(name):
     with pytest.raises(CommandError):

@@ -179,7 +179,7 @@ class Registrar:
                 await _ended(self.catch_up)
                 if edit is None and not self._founders:
                     return 0
-                self._check_versions()
+                self.check_versions("a change of users")
                 seen = self._known
                 users = await asyncio.to_thread(edit or dict, seen.users | self._founders)
                 if not (users or seen.revision):  # no reason to leave the formats of older versions
@@ -200,10 +200,11 @@ class Registrar:
         known = self._raft.links.info
         return [peer for peer in self._raft.status().peers if peer in known and KNOWS_USERS not in known[peer].speaks]
 
-    def _check_versions(self) -> None:
+    def check_versions(self, what: str) -> None:
+        """Raise CommandError if there are any."""
         old = self.older_members()
         if old:
-            raise CommandError(f"{', '.join(old)} would stop at a change of users: upgrade all members first")
+            raise CommandError(f"{', '.join(old)} would stop at {what}: upgrade all members first")
 
     async def _confirmed(self, peer: str, index: int) -> None:
         if not self._raft.speaks(peer, KNOWS_USERS):

@@ -20,6 +20,8 @@ ARGUMENT_BYTES_MAX: Final = 128
 """Bytes kept of one argument; a longer one is cut and says how many more there were."""
 
 _REDACTED: Final = b"(redacted)"
+_CARRIERS: Final[dict[tuple[bytes, ...], int]] = {(b"acl", b"dryrun"): 3, (b"raft.session", b"run"): 5}
+"""After so many of their words comes another command."""
 _PLAIN_RULE: Final = re.compile(
     rb"(?i)[-+~%&(][^<>]*|\)|(on|off|nopass|role:\w+|(all|no|reset|clear)(pass|keys|channels|commands|selectors)?)\)?"
 )
@@ -92,6 +94,11 @@ class Slowlog:
 
 def redacted(argv: Sequence[bytes]) -> Sequence[bytes]:
     """``argv`` with passwords replaced: of AUTH and ACL SETUSER, of HELLO and MIGRATE with AUTH, of CONFIG SET of a secret setting."""
+    start = 0
+    while (more := _CARRIERS.get(tuple(map(bytes.lower, argv[start : start + 2])))) and start + more < len(argv):
+        start += more
+    if start:
+        return [*argv[:start], *redacted(argv[start:])]
     words = [word.lower() for word in argv[:2]]
     if words[0] == b"auth":
         return [argv[0], *([_REDACTED] * (len(argv) - 1))]
@@ -100,8 +107,8 @@ def redacted(argv: Sequence[bytes]) -> Sequence[bytes]:
         secret = {at + step for at, length in lengths for step in range(length)}
         return [_REDACTED if at in secret else word for at, word in enumerate(argv)]
     if words[0] == b"hello":
-        at = next((i for i, word in enumerate(argv) if i > 1 and word.lower() == b"auth"), len(argv))
-        return [_REDACTED if at < i <= at + 2 else word for i, word in enumerate(argv)]
+        secret = {at + step for at, word in enumerate(argv) if word.lower() == b"auth" for step in (1, 2)}
+        return [_REDACTED if at in secret else word for at, word in enumerate(argv)]
     if words == [b"acl", b"setuser"]:
         return [*argv[:3], *(word if _PLAIN_RULE.fullmatch(word) else _REDACTED for word in argv[3:])]
     if words == [b"config", b"set"]:
