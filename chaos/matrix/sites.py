@@ -20,6 +20,8 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 PRODUCT: Final = ("persistence", "raftkv")
 BELOW: Final = frozenset({"persistence/files.py", "persistence/overlay.py", "raftkv/server/telemetry/timing.py"})
 """Implementations of the port."""
+NOT_STRUCK: Final = frozenset({"raftkv/server/access/trail.py"})
+"""The audit trail is a log for people: no start reads it, and a crash may cut off its end (docs/users.md)."""
 METHODS: Final = {
     "pwrite": "write",
     "truncate": "truncate",
@@ -115,7 +117,7 @@ def sites() -> list[Site]:
     for folder in PRODUCT:
         for path in sorted((ROOT / folder).rglob("*.py")):
             name = path.relative_to(ROOT).as_posix()
-            if name not in BELOW:
+            if name not in BELOW | NOT_STRUCK:
                 found += [Site(name, *one) for one in _calls(path)]
     return found
 

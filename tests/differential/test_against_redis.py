@@ -85,6 +85,7 @@ def test_every_data_command_is_compared() -> None:
     named = {template.split()[0] for group in GROUPS for template in group.templates}
     declared = {one.name for one in TABLE.values() if one.scope == "data" and not one.parent}
     not_in_redis, random = {"MDEL", "CINCR", "CDECR", "CINCRBY", "CGET"}, {"RANDOMKEY"}
+    not_in_redis |= {"CLEAR", "DELETE", "RAFT.AS", *(name for name in declared if name.startswith("JSON."))}
     takes_redis_a_second = {"PFSELFTEST"}
     in_test_scripts = {"EVAL", "EVAL_RO", "EVALSHA_RO", "FCALL", "FCALL_RO", "FUNCTION"}
     assert declared - named == not_in_redis | random | takes_redis_a_second | in_test_scripts

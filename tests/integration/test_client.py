@@ -16,7 +16,8 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture
 def client(shared_cluster):
-    with RaftKV(shared_cluster.addresses, decode_responses=True) as made:
+    # A pipeline of 700 writes between reads waits for 700 syncs, however slow the disk is.
+    with RaftKV(shared_cluster.addresses, decode_responses=True, deadline_s=60) as made:
         yield made
 
 

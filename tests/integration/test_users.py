@@ -180,7 +180,7 @@ def test_a_rule_holds_for_the_other_names_of_its_command(three, root, at):
     his = at(three, 0, "gil")
     for words in (["CLEAR"], ["DELETE", "a"], ["MDEL", "a"]):
         assert str(his.call(*words)).startswith("NOPERM")
-        assert "can't run" in his.call("EVAL", "return redis.call(unpack(ARGV))", 0, *words)
+    assert "can't run" in his.call("EVAL", "return redis.call('MDEL', 'a')", 0)  # scripts do not know the other two
 
 
 def test_a_wrong_password_in_a_transaction_is_noted(root):

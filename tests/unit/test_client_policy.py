@@ -515,8 +515,8 @@ def test_a_connection_is_told_the_mode_and_followers_are_used(reads, said):
     payload, count = play.policy.hello()
     assert said in payload
     status = {b"role": b"follower", b"leader": b"c:3"}
-    assert play.policy.greeted("a:1", [{}, "OK", "OK", status])
-    assert count == 4
+    assert play.policy.greeted("a:1", [{}, "OK", status])
+    assert count == 3
     assert not Play().policy.greeted("a:1", [{}, "OK", status])
 
 

@@ -163,6 +163,7 @@ LIBRARY = b"#!lua name=lib\nredis.register_function('f', function() return 1 end
 LOCK = b"c3f8721cbb97f72bc19e972846bd7aaf91901658"
 SCRIPTS = {
     "EVAL": [b"return redis.call('TYPE', KEYS[1])", b"1", b"hash"], "EVAL_RO": [b"return redis.call('HGETALL', 'hash')", b"0"],
+    "RAFT.AS": [b"~h* +@read", b"caller", b"EVAL_RO", b"return redis.call('TYPE', KEYS[1])", b"1", b"hash"],
     "EVALSHA": [LOCK, b"1", b"string", b"x"], "EVALSHA_RO": [LOCK, b"1", b"string", b"x"], "SCRIPT LOAD": [b"return 1"],
     "SCRIPT DEBUG": [b"NO"], "SCRIPT FLUSH": [], "FUNCTION LOAD": [LIBRARY], "FUNCTION RESTORE": [dump_functions([LIBRARY]), b"REPLACE"],
     "FUNCTION FLUSH": [], "FUNCTION LIST": [b"WITHCODE"],
@@ -315,7 +316,9 @@ class Trial:
         state, now_there = one.digest.full(), one.seen_at(argv)
         assert now_there == other.seen_at(argv), "replicas differ"
         if isinstance(reply, CommandError) or not lookup(argv).write:
-            assert (state, now_there) == (self.state, places), f"changed something and answered {reply!r}"
+            keeps_script = argv[0].upper() == b"EVAL"  # also one that fails when it runs, as Redis does
+            assert now_there == places, f"changed its keys and answered {reply!r}"
+            assert keeps_script or state == self.state, f"changed something and answered {reply!r}"
         self.state = state
         self.hold(argv, reply, mine)
 

@@ -70,7 +70,7 @@ class PeerCalls:
         self._asked: dict[int, _Asked] = {}
         self.part: Callable[[Callable[[], None]], None] = lambda done: done()
         """Prepares this node for its removal."""
-        self.enforce: Callable[[int, Callable[[RaftKVError | None], None]], None] = raft.await_applied
+        self.enforce: Callable[[int, Callable[[RaftKVError | None], None]], None] = lambda _index, done: done(None)
         """Calls back when the change of users in an entry counts at this node."""
 
     def ask(self, peer: str, task: Task, index: int, done: CallDone) -> None:

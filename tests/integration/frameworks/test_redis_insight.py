@@ -19,7 +19,7 @@ def test_start_up(shared_cluster, who):
         assert info["used_memory"] > 0
         assert client.cluster("INFO")["cluster_state"] == "ok"
         assert client.module_list() == []
-        known, of_a_module = client.execute_command("COMMAND INFO", "get", "json.get")
+        known, of_a_module = client.execute_command("COMMAND INFO", "get", "ts.get")
         assert (known[:2], of_a_module) == (["get", 2], None)
         assert client.config_get("databases") == {"databases": "16"}
         assert ("redisinsight-common", "ioredis") in {(one["name"], one["lib-name"]) for one in client.client_list()}
