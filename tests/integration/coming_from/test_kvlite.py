@@ -131,6 +131,7 @@ def test_delete_and_clear_are_del_and_flushdb_in_events_and_eventual_databases(m
     with cluster.connect(0) as here, cluster.connect(1) as there, cluster.connect(2) as listener:
         for ours, theirs in (("DELETE", "DEL"), ("CLEAR", "FLUSHDB")):
             one, other = here.ask("COMMAND", "INFO", ours, theirs)
+            one[2].remove("noscript")  # scripts in old logs did not know these names
             assert (one[1:7], one[8]) == (other[1:7], other[8])
         listener.ask("PSUBSCRIBE", "__keyevent@0__:*")
         for line in ("SET flushed 1", "CLEAR", "SET name 1", "DELETE name"):
