@@ -168,6 +168,7 @@ def _dev(
             *(["--faults"] if faults else []),
         ],
         restart=restart,
+        has_admin=bool(settings.admin_password),
         reach=reach,
         api_ports=topology.api_ports(members, api_port),
     )

@@ -52,7 +52,7 @@ class Running:
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """What the commands that are suggested need to get in."""
+    """What the commands that are suggested need for TLS."""
 
     cli: str = ""
     curl: str = ""
@@ -65,8 +65,6 @@ class Reach:
         cli = "" if settings.tls_clients == "no" else f" --tls{trust}"
         if settings.tls_auth_clients == "yes":
             cli += "".join(f" --{one} {quote(str(client.get(f'ssl_{one}file', 'FILE')))}" for one in ("cert", "key"))
-        if settings.admin_password:
-            cli += " --user admin --pass PASSWORD"
         return cls(cli) if settings.tls_http == "no" else cls(cli, trust, "https")
 
 
@@ -78,6 +76,7 @@ class Cluster:
     extra: list[str] = field(default_factory=list)
     """Further words for every ``raftkv server``."""
     restart: bool = False
+    has_admin: bool = False
     reach: Reach = field(default_factory=Reach)
     api_ports: dict[int, int] = field(default_factory=dict)
     """By the numbers of the members that serve data over HTTP."""
@@ -174,12 +173,15 @@ class Cluster:
     def _announce(self, leader: int) -> None:
         first, last, led = self.members[0], self.members[-1], self.members[leader]
         cli, curl = self.reach.cli, f"curl{self.reach.curl} {self.reach.scheme}"
+        for_api = cli.removeprefix(" --tls")
+        if self.has_admin:
+            cli, for_api = f"{cli} --user admin --pass PASSWORD", f"{for_api} -u admin:PASSWORD"
         say("")
         say("Any node takes any command. In another terminal, try:")
         say(f"  redis-cli{cli} -p {first.client_port} set greeting hello")
         say(f"  redis-cli{cli} -p {last.client_port} get greeting")
         if api := self._api_url(first):
-            say(f"  curl{cli.removeprefix(' --tls')} {api}/kv/greeting   data over HTTP; /openapi.json describes it")
+            say(f"  curl{for_api} {api}/kv/greeting   data over HTTP; /openapi.json describes it")
         say(
             f"  raftkv cli{cli} -p {first.client_port}          a prompt with completion; RAFT.STATUS shows the replica"
         )

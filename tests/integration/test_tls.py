@@ -312,6 +312,7 @@ def test_the_http_api_wants_the_same_certificates(secured, authority, client):
 
 
 def test_what_raftkv_dev_suggests_works(tmp_path, monkeypatch):
+    monkeypatch.setenv("RAFTKV_ADMIN_PASSWORD", "PASSWORD")
     monkeypatch.setenv("RAFTKV_TLS_AUTH_CLIENTS", "yes")
     dev = Dev(
         wait_until,
@@ -325,7 +326,8 @@ def test_what_raftkv_dev_suggests_works(tmp_path, monkeypatch):
     )
     try:
         dev.wait_ready()
-        assert [run(*shlex.split(line)) for line in dev.lines if "redis-cli --tls" in line] == ["OK\n", "hello\n"]
+        told = [run(*shlex.split(line)) for line in dev.lines if "redis-cli --tls" in line]
+        assert [one.splitlines()[0] for one in told] == ["OK", "hello"]
         assert dev.said("curl --cacert", "https://")
         (api,) = (shlex.split(line.partition("   ")[0]) for line in dev.lines if "/kv/greeting" in line)
         assert run(*api, "-s", "--noproxy", "*") == '{"value":"hello"}\n'

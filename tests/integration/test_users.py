@@ -228,6 +228,20 @@ def test_a_file_of_users(three, root, at):
     assert first.call("ACL", "WHOAMI") == b"first"
 
 
+def test_a_restored_cluster_has_the_users_of_its_backup(three, root, at, make_cluster, tmp_path):
+    add(root, "kept", "role:readonly")
+    file, new = str(tmp_path / "backup"), make_cluster(1, start=False, requirepass="root")
+    assert FORKS.run("backup", "-p", str(three.ports[0]), "-a", "root", "-o", file).returncode == 0
+    peers = f"n1=127.0.0.1:{new.members[0].peer_port}"
+    new.members[0].data.mkdir(parents=True)
+    made = FORKS.run("restore", file, "--data", str(new.members[0].data), "--peers", peers, "--json")
+    assert made.returncode == 0, made.stderr
+    new.words[0] = ["--cluster-id", json.loads(made.stdout)["cluster_id"]]
+    new.start_all()
+    new.wait_ready()
+    assert at(new, 0, "kept").call("SET", "k", "v").startswith("NOPERM")
+
+
 def test_the_command_line_and_the_audit_trail(three, at):
     def raftkv(*words, place=0):
         return FORKS.run(*words, "-p", str(three.ports[place]), "-a", "root")

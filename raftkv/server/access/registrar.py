@@ -28,6 +28,8 @@ KNOWS_USERS: Final = "users"
 """What a member says of itself that can apply a change of users."""
 AGAIN_S: Final = 1.0
 """Between two attempts at what has to succeed in the end."""
+LINK_S: Final = 2.0
+"""For so long a link is waited for: a cluster serves before its followers have dialled each other."""
 
 T = TypeVar("T")
 Edit: TypeAlias = Callable[[Mapping[str, User]], Mapping[str, User]]
@@ -55,6 +57,8 @@ class Registrar:
         self._chores: asyncio.Task[None] | None = None
         self._asking = False
         self._complaint = ""
+        self._linked = asyncio.Event()
+        raft.on_link.append(lambda _peer, _up: self._linked.set())
         part.on_change = self._on_change
         guard.catch_up = self._try_to_catch_up
         calls.enforce = self._enforce
@@ -207,8 +211,10 @@ class Registrar:
             raise CommandError(f"{', '.join(old)} would stop at {what}: upgrade all members first")
 
     async def _confirmed(self, peer: str, index: int) -> None:
-        if not self._raft.speaks(peer, KNOWS_USERS):
-            raise RaftKVError(f"{peer} cannot be reached")
+        async with asyncio.timeout(LINK_S):
+            while not self._raft.speaks(peer, KNOWS_USERS):
+                self._linked.clear()
+                await self._linked.wait()
         await _ended(lambda done: self._calls.ask(peer, "users", index, lambda _, error: done(error)))
 
     async def _enforced(self, index: int) -> None:
