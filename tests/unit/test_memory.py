@@ -234,6 +234,34 @@ def test_the_right_keys_stay(policy):
     assert node.holds("lasting") == 100 if policy.startswith("volatile") else node.holds("lasting") < 10
 
 
+def test_small_entries_share_an_eviction_and_little_room_stays_unused():
+    node, evictions = Node(maxmemory="1mb", maxmemory_policy="allkeys-lru"), set()
+    node.lead(sets("old", 4000))
+    for step in range(100):
+        node.lead(sets(f"new{step}:", 1))
+        evictions.add(node.machine.memory.evicted_keys)
+        assert -500 < node.budget.limit - node.budget.used < 4096
+    assert 5 < len(evictions) < 15
+
+
+def test_memory_is_not_full_when_less_can_go_than_would_be_convenient():
+    node = Node(maxmemory_policy="volatile-lru")
+    node.lead(sets("lasting", 2000), sets("passing", 1, "EX 100"))
+    node.lead(setting({"maxmemory": str(node.budget.used - 1)}))
+    node.lead()
+    assert (node.holds("passing"), node.machine.memory.full) == (0, False)
+
+
+@pytest.mark.parametrize("cold", [0, 1])
+def test_the_coldest_keys_go_in_whichever_database_they_are(cold):
+    node = Node(maxmemory_policy="allkeys-lru")
+    for database in (cold, 1 - cold):
+        node.lead(commands(*(f"SET key{n:03} value" for n in range(400)), database=database))
+    node.lead(setting({"maxmemory": str(node.budget.used * 7 // 8)}))
+    node.lead()
+    assert [node.machine.keyspace[number].size for number in (cold, 1 - cold)] == [300, 400]
+
+
 def test_a_key_that_has_lost_its_deadline_meanwhile_stays():
     node = Node(maxmemory=1, maxmemory_policy="volatile-lru")
     node.lead(sets("key", 3, "EX 100"))

@@ -25,6 +25,9 @@ KEYS_A_STEP: Final = 8192
 """Of those that are there when counting begins, so many are counted at once."""
 BYTES_A_STEP: Final = 512 * 1024
 """Under a limit that was lowered, an entry frees so much more than was added."""
+AHEAD_SHARE: Final = 256
+AHEAD_BYTES_MAX: Final = 64 * 1024
+"""An eviction frees at least one in so many bytes of the limit, or so many: choosing a few keys costs as much as a hundred."""
 BYTES_AN_ELEMENT: Final = 16
 """For so many bytes of commands, one element of the large values that they have changed is weighed."""
 MINUTE_MS: Final = 60_000
@@ -149,7 +152,8 @@ class Budget:
         if not (wanted or memory.full):
             return None
         victims = self._victims()
-        victims.choose(wanted)
+        if wanted:
+            victims.choose(max(wanted, min(self.limit // AHEAD_SHARE, AHEAD_BYTES_MAX)))
         groups = [evicting(n, keys, memory.revision, expiring=victims.expiring) for n, keys in victims.keys.items()]
         full = victims.freed < wanted
         if full != memory.full:

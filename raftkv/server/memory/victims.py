@@ -6,12 +6,17 @@ Redis evicts one key at a time and keeps the next best in a pool, which comes to
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import groupby
 from operator import itemgetter
 from random import Random
-from typing import Final
+from typing import Final, TypeAlias, TypeVar
 
 from raftkv.store.usage import Usage
 from raftkv.store.weights import DEADLINE_BYTES
+
+T = TypeVar("T")
+Row: TypeAlias = tuple[int, int, bytes]
+"""How cold, size, key."""
 
 SAMPLES_MAX: Final = 64
 POOL: Final = 8
@@ -28,6 +33,7 @@ class Victims:
         self.freed = 0
         """Bytes."""
         self._usages = {number: one for number, one in usages.items() if self._order and self._candidates(one)}
+        self._key_bytes = {number: one.key_bytes for number, one in self._usages.items()}
         self._samples = 1 if self._order == "random" else min(samples, SAMPLES_MAX)
         self._rng = rng
 
@@ -51,19 +57,30 @@ class Victims:
         while self.freed < wanted:
             count = (wanted - self.freed) // mean + 1
             share = max(count, least) * self._samples / candidates
-            found = [(*row, number) for number, one in self._usages.items() for row in self._draw(one, share, count)]
+            found = {number: rows for number, one in self._usages.items() if (rows := self._draw(one, share, count))}
             if not found:
                 if share >= 1:
                     return
                 least = 4 * max(count, least)
-            if self._order == "random":
-                self._rng.shuffle(found)
-            else:
-                found.sort(key=itemgetter(0), reverse=True)
-            self._take(found[:count], wanted)
+            for number, rows in self._first(found, count):
+                self._take(number, rows, wanted)
 
-    def _draw(self, usage: Usage, share: float, most: int) -> list[tuple[int, int, bytes]]:
-        """Of that ``share`` of a database's candidates at least the ``most`` coldest: how cold, size, key."""
+    def _first(self, found: dict[int, list[Row]], count: int) -> list[tuple[int, list[Row]]]:
+        """The ``count`` that go first, in that order, as runs of the same database."""
+        if len(found) == 1:
+            return [(number, self._ordered(rows)[:count]) for number, rows in found.items()]
+        mixed = self._ordered([(row[0], number, row) for number, rows in found.items() for row in rows])
+        return [(number, [one[2] for one in run]) for number, run in groupby(mixed[:count], itemgetter(1))]
+
+    def _ordered(self, rows: list[tuple[int, int, T]]) -> list[tuple[int, int, T]]:
+        if self._order == "random":
+            self._rng.shuffle(rows)
+        else:
+            rows.sort(key=itemgetter(0), reverse=True)
+        return rows
+
+    def _draw(self, usage: Usage, share: float, most: int) -> list[Row]:
+        """Of that ``share`` of a database's candidates at least the ``most`` coldest."""
         database, ledger = usage.database, usage.ledger
         count = int(share * self._candidates(usage) + self._rng.random())
         if self._order == "ttl":
@@ -72,16 +89,19 @@ class Victims:
         among = database.draw_expiring(count, self._rng) if self.expiring else count
         return ledger.coldest(among, count if self._order == "random" else most, usage.doomed)
 
-    def _take(self, found: list[tuple[int, int, bytes, int]], wanted: int) -> None:
-        states = {n: (one.doomed, one.database.expiries, one.key_bytes) for n, one in self._usages.items()}
-        for _, size, key, number in found:
-            doomed, expiries, beside = states[number]
+    def _take(self, number: int, rows: list[Row], wanted: int) -> None:
+        usage, freed, taken = self._usages[number], self.freed, []
+        doomed, expiries, beside = usage.doomed, usage.database.expiries, self._key_bytes[number]
+        for _, size, key in rows:
+            if freed >= wanted:
+                break
             if key not in doomed:
                 doomed.add(key)
-                self.keys.setdefault(number, []).append(key)
-                self.freed += size + beside + (2 * DEADLINE_BYTES if key in expiries else 0)
-                if self.freed >= wanted:
-                    return
+                taken.append(key)
+                freed += size + beside + (2 * DEADLINE_BYTES if key in expiries else 0)
+        if taken:
+            self.keys.setdefault(number, []).extend(taken)
+            self.freed = freed
 
     def release(self) -> None:
         """They are gone, or will not go."""
