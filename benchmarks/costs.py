@@ -7,15 +7,15 @@ leader's processor time for a command, on divided by off: rates would mostly sho
 from __future__ import annotations
 
 import argparse
-import re
 import sys
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import product
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from rich.console import Console
 from rich.table import Table
@@ -24,20 +24,18 @@ from benchmarks import tools
 from benchmarks.default_tests import CLIENTS
 from benchmarks.report import Results
 from benchmarks.run import FULL, Run
-from benchmarks.systems import READY_WITHIN_S, LoadedSystem, RaftKV, RedisAlone
-from benchmarks.tools import BenchError, Sample
-from raftkv.cli.connection import Connection, ReplyError
-from raftkv.cli.topology import LOOPBACK, free_ports
+from benchmarks.systems import LoadedSystem, RaftKV, RedisAlone
+from benchmarks.tools import BenchError
+from benchmarks.turns import ask, figure, in_turns, loading
+from raftkv.cli.topology import free_ports
 from raftkv.tls.authority import for_this_machine
 
 KEYS: Final = 100_000
-CASES: Final = {
-    "SET 50x1": ("set", 1, 30_000),
-    "SET 50x16": ("set", 16, 200_000),
-    "GET 50x1": ("get", 1, 50_000),
-    "GET 50x16": ("get", 16, 400_000),
-}
-"""redis-benchmark's test, pipeline and requests."""
+TESTS: Final = ("GET", "SET")
+"""Reads come first, while both sides hold all keys: a miss is cheaper than a hit."""
+PIPELINES: Final = (1, 16)
+CASES: Final = tuple(f"{test} {CLIENTS}x{pipeline}" for test in TESTS for pipeline in PIPELINES)
+LIMITS_TRIED: Final = 8
 SYSTEMS: Final = (RaftKV.name, RedisAlone.name)
 
 
@@ -48,14 +46,6 @@ class RaftKVWithTls(RaftKV):
     variables = (("RAFTKV_TLS_CLIENTS", "optional"),)
 
 
-def _ask(port: int, *words: str | int) -> object:
-    with Connection(LOOPBACK, port, timeout_s=READY_WITHIN_S) as connection:
-        try:
-            return connection.ask(*words)
-        except ReplyError as error:
-            raise BenchError(f"{words[0]} {words[1]}: {error}") from None
-
-
 def _tls(system: LoadedSystem) -> list[str]:
     directory = system.directory / "data" / "tls"
     words = ["--tls", "--cacert", str(directory / "ca.crt")]
@@ -64,23 +54,32 @@ def _tls(system: LoadedSystem) -> list[str]:
     (port,) = free_ports(1)
     settings = for_this_machine(directory, "bench") | {"tls_auth_clients": "no", "tls_port": str(port)}
     pairs = [word for name, value in settings.items() for word in (name.replace("_", "-"), value)]
-    _ask(system.port, "CONFIG", "SET", *pairs)
+    ask(system.port, "CONFIG", "SET", *pairs)
     return [*words, "-p", str(port)]
 
 
 def _acl(system: LoadedSystem) -> list[str]:
-    _ask(system.port, "ACL", "SETUSER", "bench", "on", ">pw", "~key:*", "+@read", "+@write")
+    ask(system.port, "ACL", "SETUSER", "bench", "on", ">pw", "~key:*", "+@read", "+@write")
     return ["--user", "bench", "-a", "pw"]
 
 
 def _eviction(system: LoadedSystem) -> list[str]:
-    used = re.search(r"used_memory:(\d+)", repr(_ask(system.port, "INFO", "memory")))
-    if used is None:
-        raise BenchError("INFO memory has no used_memory")
-    for port in system.ports:
-        _ask(port, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
-        _ask(port, "CONFIG", "SET", "maxmemory", int(used[1]) // 2)
+    ask(system.port, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", "1gb")
     return []
+
+
+def _fill_memory(system: LoadedSystem) -> None:
+    """Find the limit under which half of the keys stay, so that every other SET evicts one in either system."""
+    used = figure(system, "memory", "used_memory")
+    limit = used // 2
+    for _ in range(LIMITS_TRIED):
+        ask(system.port, "CONFIG", "SET", "maxmemory", limit)
+        system.load("set", clients=CLIENTS, pipeline=16, seconds=1, keys=KEYS)
+        missing = KEYS // 2 - cast("int", ask(system.port, "DBSIZE"))
+        if abs(missing) < KEYS // 100:
+            return
+        limit += missing * used // KEYS
+    raise BenchError("no limit was found under which half of the keys stay")
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,73 +90,66 @@ class Feature:
     switch_on: Callable[[LoadedSystem], list[str]]
     """In a system that holds its keys. Gives the words with which redis-benchmark uses it."""
     raftkv: type[RaftKV] = RaftKV
+    before_writes: Callable[[LoadedSystem], None] = lambda _: None
 
 
-FEATURES: Final = (Feature("TLS", _tls, RaftKVWithTls), Feature("ACL", _acl), Feature("eviction", _eviction))
+FEATURES: Final = (
+    Feature("TLS", _tls, RaftKVWithTls),
+    Feature("ACL", _acl),
+    Feature("eviction", _eviction, before_writes=_fill_memory),
+)
 
 
-def _load(system: LoadedSystem, words: list[str], test: str, pipeline: int, requests: int) -> Sample:
-    load = partial(
-        tools.redis_benchmark, system.port, [*words, "-t", test, "-d", str(tools.VALUE_BYTES)], clients=CLIENTS,
-        pipeline=pipeline, requests=requests, random=KEYS,
-    )  # fmt: skip
-    return system.metered(load)
+def note(results: Results, name: str, off_us: float, on_us: float) -> None:
+    """One round of ``system/feature case``. The goals compare the medians of the factors."""
+    for what, value in (("off us", off_us), ("on us", on_us), ("on : off", on_us / off_us)):
+        results.figures.setdefault(f"{name}, {what}", []).append(value)
 
 
-def _compare(run: Run, feature: Feature, *kinds: type[LoadedSystem]) -> None:
-    """``kinds``: without the feature, and with it."""
+def _round(run: Run, feature: Feature, *kinds: type[LoadedSystem]) -> None:
+    """``kinds``: without the feature, and with it. Each round has new processes, since no two are equally fast."""
     with ExitStack() as stack:
         off, on = (stack.enter_context(kind(run.directory / str(place))) for place, kind in enumerate(kinds))
         for system in (off, on):
-            _load(system, [], "set", 100, 3 * KEYS)  # 95% of the keys
-        sides: list[tuple[str, LoadedSystem, list[str]]] = [("off", off, []), ("on", on, feature.switch_on(on))]
-        for _, system, words in sides:
-            _load(system, words, "set", 16, KEYS // 4)  # what the switch costs once is not measured
-        for _ in range(run.extent.rounds):
-            for case, (test, pipeline, requests) in CASES.items():
-                for side, system, words in sides:
-                    load = partial(_load, system, words, test, pipeline, int(requests * run.extent.share))
-                    run.sample(system.name, f"{feature.name} {case}, {side}", load)
-            sides.reverse()
+            system.prepare_reads(KEYS)
+        using = feature.switch_on(on)
+        for test in TESTS:
+            if test == "SET":
+                feature.before_writes(on)
+            for pipeline in PIPELINES:
+                words = f"-t {test} -c {CLIENTS} -P {pipeline} -r {KEYS} -d {tools.VALUE_BYTES}".split()
+                with loading(off, words) as without, loading(on, words + using) as with_it:
+                    off_us, on_us = in_turns((without, with_it), run.extent.seconds)
+                case = f"{test} {CLIENTS}x{pipeline}"
+                run.console.print(f"  {case:<12}{off_us:6.2f} to {on_us:6.2f} microseconds")
+                note(run.results, f"{on.name}/{feature.name} {case}", off_us, on_us)
 
 
 def measure(run: Run, features: tuple[Feature, ...] = FEATURES) -> None:
-    """Samples of both sides, and their :func:`factors` as figures."""
-    for feature in features:
+    """All rounds."""
+    for feature in features * run.extent.rounds:
         for kinds in ((RaftKV, feature.raftkv), (RedisAlone, RedisAlone)):
             what = f"{feature.name} in {kinds[0].name}"
             run.console.print(what)
-            run.attempt(what, partial(_compare, run, feature, *kinds))
-    run.results.figures |= factors(run.results)
-
-
-def _spent_us(results: Results, name: str) -> tuple[float, float] | None:
-    """Off and on; None where one is missing or had error replies."""
-    sound = results.medians()
-    off, on = (
-        sum(results.processor_us(side)["leader"]) if side in sound else 0 for side in (f"{name}, off", f"{name}, on")
-    )
-    return (off, on) if off and on else None
-
-
-def factors(results: Results) -> dict[str, list[float]]:
-    """What the goals compare."""
-    names = [f"{system}/{feature.name} {case}" for feature in FEATURES for case in CASES for system in SYSTEMS]
-    return {f"{name}, on : off": [spent[1] / spent[0]] for name in names if (spent := _spent_us(results, name))}
+            run.attempt(what, partial(_round, run, feature, *kinds))
 
 
 def table(results: Results) -> Table:
     """A row for each feature and case that was measured in both systems."""
     made = Table(
-        "switched on", "case", "raftkv off", "on", "factor", "Redis off", "on", "factor", "no more than Redis",
+        "switched on", "case", "raftkv", "factor (range)", "Redis", "factor (range)", "no more",
         title="Processor time of the leader for a command, microseconds",
     )  # fmt: skip
-    for feature in FEATURES:
-        for case in CASES:
-            ours, theirs = (_spent_us(results, f"{system}/{feature.name} {case}") for system in SYSTEMS)
-            if ours and theirs:
-                cells = [f"{value:.2f}" for off, on in (ours, theirs) for value in (off, on, on / off)]
-                made.add_row(feature.name, case, *cells, "yes" if ours[1] / ours[0] <= theirs[1] / theirs[0] else "NO")
+    medians = results.medians()
+    for feature, case in product(FEATURES, CASES):
+        cells, factors = [], []
+        for name in (f"{system}/{feature.name} {case}" for system in SYSTEMS):
+            if rounds := results.figures.get(f"{name}, on : off"):
+                factors.append(medians[f"{name}, on : off"])
+                cells.append(f"{medians[f'{name}, off us']:.2f} to {medians[f'{name}, on us']:.2f}")
+                cells.append(f"{factors[-1]:.2f} ({min(rounds):.2f}-{max(rounds):.2f})")
+        if len(factors) == len(SYSTEMS):
+            made.add_row(feature.name, case, *cells, "yes" if factors[0] <= factors[1] else "NO")
     return made
 
 
@@ -167,7 +159,7 @@ def main() -> int:
     parser.add_argument("--only", choices=[one.name for one in FEATURES], help="one feature")
     parser.add_argument("--rounds", type=int, default=FULL.rounds)
     arguments = parser.parse_args()
-    tools.BUILD.mkdir(exist_ok=True)
+    tools.build()
     with tempfile.TemporaryDirectory(prefix="data-", dir=tools.BUILD) as directory:
         run = Run(replace(FULL, rounds=arguments.rounds), Path(directory), Console(width=120, highlight=False))
         measure(run, tuple(one for one in FEATURES if arguments.only in (None, one.name)))

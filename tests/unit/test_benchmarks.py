@@ -29,10 +29,8 @@ def test_every_cost_has_its_goal_and_is_a_ratio_of_processor_times():
     results = Results()
     for feature in costs.FEATURES:
         for case in costs.CASES:
-            for system, off, on in (("raftkv", 9.0, 14.0), ("redis", 4.0, 9.0)):
-                results.add(system, f"{feature.name} {case}, off", sample(off))
-                results.add(system, f"{feature.name} {case}, on", sample(on))
-    results.figures |= costs.factors(results)
+            for system, off, on in (("raftkv", 10.0, 15.0), ("redis", 5.0, 10.0)):
+                costs.note(results, f"{system}/{feature.name} {case}", off, on)
     assert [goal.ratio(results.medians()) for goal in COST_GOALS] == [0.75] * costs.table(results).row_count
 
 

@@ -1,0 +1,91 @@
+"""Loads that take turns. A shared machine changes its speed by a fifth from one second to the next: only what alternates
+faster than that can be compared within a few percent.
+"""
+
+from __future__ import annotations
+
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+from benchmarks.processor import Meter
+from benchmarks.systems import READY_WITHIN_S, LoadedSystem, wait_until
+from benchmarks.tools import BenchError
+from raftkv.cli.connection import Connection, ReplyError
+from raftkv.cli.topology import LOOPBACK
+
+TURN_S: Final = 0.1
+WARMING_COMMANDS: Final = 20_000
+"""Not measured: the handshakes are among them."""
+
+
+def ask(port: int, *words: str | int) -> object:
+    """The reply; an error is raised as BenchError."""
+    with Connection(LOOPBACK, port, timeout_s=READY_WITHIN_S) as connection:
+        try:
+            return connection.ask(*words)
+        except ReplyError as error:
+            raise BenchError(f"{words[0]} {words[1]}: {error}") from None
+
+
+def figure(system: LoadedSystem, section: str, name: str) -> int:
+    """Of the leader's INFO."""
+    found = re.search(rf"{name}:(\d+)", repr(ask(system.port, "INFO", section)))
+    if found is None:
+        raise BenchError(f"INFO {section} has no {name}")
+    return int(found[1])
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """A redis-benchmark that stands still between its turns, and keeps its connections."""
+
+    system: LoadedSystem
+    generator: subprocess.Popen[str]
+
+    def commands(self) -> int:
+        """That the system has run so far. Raises BenchError after an error reply, at which the generator ends."""
+        if self.generator.poll() is not None:
+            raise BenchError(f"redis-benchmark has ended: {self.generator.communicate()[1].strip()}")
+        return figure(self.system, "stats", "total_commands_processed")
+
+    def take_turn(self) -> None:
+        self.generator.send_signal(signal.SIGCONT)
+        time.sleep(TURN_S)
+        self.generator.send_signal(signal.SIGSTOP)
+
+
+@contextmanager
+def loading(system: LoadedSystem, words: Sequence[str]) -> Iterator[Load]:
+    """A load that is ready for its first turn. ``words`` are redis-benchmark's."""
+    command = ["redis-benchmark", "-p", str(system.port), "-n", str(10**9), "--csv", *words]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as generator:
+        try:
+            load = Load(system, generator)
+            warm = load.commands() + WARMING_COMMANDS
+            wait_until(lambda: load.commands() >= warm, "the load has begun")
+            generator.send_signal(signal.SIGSTOP)
+            yield load
+        finally:
+            generator.kill()
+
+
+def in_turns(loads: Sequence[Load], seconds: float) -> list[float]:
+    """Let each run for so long. Its leader's processor time for a command in microseconds, with what that has put off
+    until the others' turns.
+    """
+    roles = [one.system.roles() for one in loads]
+    before = [one.commands() for one in loads]
+    meters = [Meter(one) for one in roles]
+    for _ in range(round(seconds / TURN_S)):
+        for one in loads:
+            one.take_turn()
+    costs = [meter.cost(one.commands() - was) for one, meter, was in zip(loads, meters, before, strict=True)]
+    if roles != [one.system.roles() for one in loads]:
+        raise BenchError("another node leads than before, so this says nothing")
+    return [sum(one["leader"]) for one in costs]
