@@ -42,7 +42,7 @@ soak: setup ## the tests that run for minutes, and every test with the fast path
 	@$(BIN)/python -m pytest -m soak
 	@RAFTKV_FAST_PATH=python $(BIN)/python -m pytest $(SPREAD)
 
-frameworks: setup ## task queues, caches and clients in five languages, with the leader killed; ARGS="-k celery" for some
+frameworks: setup ## task queues, caches and clients in seven languages, with the leader killed; ARGS="-k celery" for some
 	@$(BIN)/python -m pytest -m soak tests/integration/frameworks $(ARGS)
 
 fuzz: $(INSTALLED) ## nonsense for every decoder of files: EXAMPLES=20000 random ones for each test

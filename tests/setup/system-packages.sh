@@ -18,7 +18,9 @@ fi
 missing=""
 if [ "${1:-}" = --frameworks ]; then
   # Debian 12's package "cargo" is too old for the crates.
-  wanted="$wanted prometheus-redis-exporter:prometheus-redis-exporter cargo:cargo-web"
+  wanted="$wanted prometheus-redis-exporter:prometheus-redis-exporter cargo:cargo-web go:golang-go node:nodejs"
+  [ -d /usr/share/gocode/src/gopkg.in/redis.v5 ] || missing="$missing golang-gopkg-redis.v5-dev"
+  [ -d /usr/share/nodejs/redis ] || missing="$missing node-redis"
   [ -e /usr/include/hiredis/hiredis.h ] || missing="$missing libhiredis-dev"
   ruby -e 'require "redis"' 2>/dev/null || missing="$missing ruby ruby-redis"
   php --ri redis >/dev/null 2>&1 || missing="$missing php-cli php-redis"

@@ -63,8 +63,13 @@ def command(source: str, major: int = 8) -> tuple[str | Path, ...]:
         if path.suffix == ".c":
             _run("gcc", "-Wall", "-Werror", "-o", BUILD / path.stem, path, "-lhiredis")
             return (BUILD / path.stem,)
+        if path.suffix == ".go":
+            _run("env", "GOPATH=/usr/share/gocode", "GO111MODULE=off", "go", "build", "-o", BUILD / path.stem, path)
+            return (BUILD / path.stem,)
         if path.suffix == ".rs":
             manifest = path.with_name("Cargo.toml")
             _run("cargo", "build", "--locked", "-j1", "--manifest-path", manifest, "--target-dir", BUILD / "rust")
             return (BUILD / "rust" / "debug" / path.stem,)
+    if path.suffix == ".js":  # a Node.js that is not Debian's does not look among Debian's modules
+        return "env", "NODE_PATH=/usr/share/nodejs", "node", path
     return {".rb": "ruby", ".php": "php"}[path.suffix], path

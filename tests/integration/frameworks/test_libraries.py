@@ -18,6 +18,8 @@ DOORS = {
     "with_walrus.py": ("follower", "sentinel"),
     "with_aiocache.py": ("follower",),
     "with_hiredis.c": ("follower",),
+    "with_go_redis.go": ("follower", "sentinel"),
+    "with_node.js": ("follower",),
     "with_ruby.rb": ALL_DOORS,
     "with_php.php": ("follower", "cluster"),
     "rust/with_redis_rs.rs": ("follower", "cluster"),
