@@ -1,6 +1,7 @@
 # For kubectl apply: docs/kubernetes.md. Rendered from chart/ by tests/unit/test_kubernetes.py.
 # chart e981ac59567579b1
 ---
+# Source: raftkv/templates/disruption.yaml
 # Machines are drained one by one: the next when the node is ready again elsewhere.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -15,7 +16,9 @@ spec:
     matchLabels:
       app.kubernetes.io/name: raftkv
       app.kubernetes.io/instance: raftkv
+
 ---
+# Source: raftkv/templates/services.yaml
 # For clients: any node that is ready.
 apiVersion: v1
 kind: Service
@@ -32,6 +35,7 @@ spec:
   ports:
     - {name: redis, port: 7379, targetPort: redis}
 ---
+# Source: raftkv/templates/services.yaml
 # A name for each node. The others need it before the node is ready, because only together they become so.
 apiVersion: v1
 kind: Service
@@ -50,7 +54,9 @@ spec:
     - {name: redis, port: 7379, targetPort: redis}
     - {name: peers, port: 17379, targetPort: peers}
     - {name: http, port: 8379, targetPort: http}
+
 ---
+# Source: raftkv/templates/statefulset.yaml
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import os
+import shutil
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -58,9 +60,14 @@ def fingerprint() -> str:
 
 def render(**values: Any) -> str:
     """What Helm makes of the chart; skips the test where there is no Helm."""
-    helm = pytest.importorskip("helm_python.chart", reason="Helm (pip install helm-python-sdk) is not installed")
-    made = helm.Chart.load(CHART).render({"secret": {"name": "raftkv"}} | values, name="raftkv", namespace="default")
-    return "---\n".join(text for path, text in sorted(made.items()) if path.endswith(".yaml") and text.strip())
+    if shutil.which("helm") is None:
+        pytest.skip("helm (conda-forge: kubernetes-helm) is not installed")
+    words = ["helm", "template", "raftkv", CHART, "--namespace", "default", "--values", "-"]
+    given = yaml.safe_dump({"secret": {"name": "raftkv"}} | values)
+    done = subprocess.run(words, input=given, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise ValueError(done.stderr)
+    return done.stdout.removeprefix("---\n")
 
 
 @pytest.mark.parametrize("document", documents(MANIFESTS.read_text(encoding="utf-8")), ids=lambda one: one["kind"])
@@ -140,5 +147,5 @@ def test_the_api_can_be_switched_on():
 
 
 def test_no_secret_is_no_cluster():
-    with pytest.raises(Exception, match=r"set secret.password and secret.peerSecret, or secret.name"):
+    with pytest.raises(ValueError, match=r"set secret.password and secret.peerSecret, or secret.name"):
         render(secret={})
