@@ -119,7 +119,7 @@ def _round(run: Run, feature: Feature, *kinds: type[LoadedSystem]) -> None:
             for pipeline in PIPELINES:
                 words = f"-t {test} -c {CLIENTS} -P {pipeline} -r {KEYS} -d {tools.VALUE_BYTES}".split()
                 with loading(off, words) as without, loading(on, words + using) as with_it:
-                    off_us, on_us = in_turns((without, with_it), run.extent.seconds)
+                    off_us, on_us = (one["leader"] for one in in_turns((without, with_it), run.extent.seconds))
                 case = f"{test} {CLIENTS}x{pipeline}"
                 run.console.print(f"  {case:<12}{off_us:6.2f} to {on_us:6.2f} microseconds")
                 note(run.results, f"{on.name}/{feature.name} {case}", off_us, on_us)

@@ -15,8 +15,9 @@ from typing import Any, Final
 
 import redis
 
-from benchmarks.processor import Meter
 from benchmarks.systems import RaftKV, RedisAlone, resident_mib
+from benchmarks.tools import BenchError
+from benchmarks.turns import in_turns, loading
 from raftkv.config_values import MIB
 
 KEYS: Final = 200_000
@@ -29,7 +30,9 @@ SCAN_KEYS: Final = 20_000
 AT_ONCE: Final = 200
 VALUE: Final = b"v" * 200
 REDIS_BYTES: Final = 7 * MIB
+ROOMY_BYTES: Final = 1024 * MIB
 ROUNDS: Final = 3
+ROUND_S: Final = 2.0
 
 
 def _connect(port: int) -> Any:
@@ -90,30 +93,32 @@ def _load(port: int, requests: int, keys: int, *words: str) -> list[str]:
     return ["redis-benchmark", "-q", "-p", str(port), "-P", "16", "-n", str(requests), "-r", str(keys), *words]
 
 
-def microseconds(system: RaftKV | RedisAlone, limit: int, keys: int, words: Sequence[str]) -> float:
-    """Of all processes together, for one command."""
-    port, requests = system.port, 160_000
-    _begin(_connect(port), limit, "allkeys-lru" if limit else "noeviction")
-    subprocess.run(_load(port, 60_000, keys, "-t", "set", "-d", "64"), check=True, capture_output=True)
-    roles = system.roles()
-    meter = Meter(roles)
-    subprocess.run(_load(port, requests, keys, *words), check=True, capture_output=True)
-    return sum(sum(spent) * len(roles[role]) for role, spent in meter.cost(requests).items())
+def microseconds(system: RaftKV | RedisAlone, limit: int, keys: int, words: Sequence[str]) -> list[float]:
+    """Of all processes together, for one command: of a twin without a limit, and of ``system`` with it."""
+    with type(system)(system.directory / "twin") as twin:
+        _begin(_connect(system.port), limit, "allkeys-lru")
+        for one in (twin, system):
+            subprocess.run(_load(one.port, 200_000, keys, "-t", "set", "-d", "64"), check=True, capture_output=True)
+        if (_connect(system.port).dbsize() < 0.9 * _connect(twin.port).dbsize()) != (limit < ROOMY_BYTES):
+            raise BenchError(f"{system.name} does not evict as this load is meant to make it")
+        words = ["-P", "16", "-r", str(keys), *words]
+        with loading(twin, words) as without, loading(system, words) as limited:
+            rounds = [in_turns((without, limited), ROUND_S) for _ in range(ROUNDS)]
+    return [median(sum(one.values()) for one in side) for side in zip(*rounds, strict=True)]
 
 
 def cost(ours: RaftKV, theirs: RedisAlone) -> None:
     """Print the processor time of a command, without a limit and with one."""
     print("| load | raftkv, three nodes | Redis |\n|---|---|---|")
     for name, limit, keys, words in (
-        ("GET", 1024 * MIB, 100_000, ("-t", "get")),
-        ("SET, below the limit", 1024 * MIB, 100_000, ("-t", "set", "-d", "64")),
+        ("GET", ROOMY_BYTES, 100_000, ("-t", "get")),
+        ("SET, below the limit", ROOMY_BYTES, 100_000, ("-t", "set", "-d", "64")),
         ("SET, each evicts a key", 12 * MIB, 10**9, ("-t", "set", "-d", "64")),
-        ("HSET, below the limit", 1024 * MIB, 100_000, ("HSET", "hash:__rand_int__", "field", "value")),
+        ("HSET, below the limit", ROOMY_BYTES, 100_000, ("HSET", "hash:__rand_int__", "field", "value")),
     ):
         cells = []
         for system in (ours, theirs):
-            rounds = [[microseconds(system, one, keys, words) for one in (0, limit)] for _ in range(ROUNDS)]
-            without, limited = map(median, zip(*rounds, strict=True))
+            without, limited = microseconds(system, limit, keys, words)
             cells.append(f"{without:.1f} to {limited:.1f} ({limited / without - 1:+.0%})")
         print(f"| {name} | {' | '.join(cells)} |", flush=True)
 

@@ -75,9 +75,9 @@ def loading(system: LoadedSystem, words: Sequence[str]) -> Iterator[Load]:
             generator.kill()
 
 
-def in_turns(loads: Sequence[Load], seconds: float) -> list[float]:
-    """Let each run for so long. Its leader's processor time for a command in microseconds, with what that has put off
-    until the others' turns.
+def in_turns(loads: Sequence[Load], seconds: float) -> list[dict[str, float]]:
+    """Let each run for so long. Microseconds of processor time for a command, of all processes of each role, with what
+    they have put off until the others' turns.
     """
     roles = [one.system.roles() for one in loads]
     before = [one.commands() for one in loads]
@@ -88,4 +88,7 @@ def in_turns(loads: Sequence[Load], seconds: float) -> list[float]:
     costs = [meter.cost(one.commands() - was) for one, meter, was in zip(loads, meters, before, strict=True)]
     if roles != [one.system.roles() for one in loads]:
         raise BenchError("another node leads than before, so this says nothing")
-    return [sum(one["leader"]) for one in costs]
+    return [
+        {role: sum(cost[role]) * len(pids) for role, pids in one.items()}
+        for one, cost in zip(roles, costs, strict=True)
+    ]
