@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 import tracemalloc
 from random import Random
 
@@ -152,6 +153,10 @@ def test_nothing_is_kept_of_what_was_done():
         tracemalloc.stop()
 
 
+@pytest.mark.skipif(
+    sys.version_info >= (3, 12),
+    reason="CPython 3.12.1 and 3.13.0 free the code of a function that they have no memory to make, and crash later",
+)
 def test_without_memory_it_raises_or_has_done_nothing():
     """Each allocation fails once. What was half done may only end in an exception, which stops the node."""
     hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
