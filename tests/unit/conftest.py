@@ -6,10 +6,8 @@ import pytest
 
 
 @pytest.fixture(autouse=True)
-def _logs_as_they_were():
-    """Whoever starts a node configures the logs of the whole process; the next test must not find that."""
+def _logs_unconfigured():
+    """Whoever starts a node configures the logs of the whole process, also an integration test on the same worker."""
     root = logging.getLogger("raftkv")
-    handlers, level, propagate = list(root.handlers), root.level, root.propagate
-    yield
-    root.handlers[:], root.propagate = handlers, propagate
-    root.setLevel(level)
+    root.handlers[:], root.propagate = [], True
+    root.setLevel(logging.NOTSET)
