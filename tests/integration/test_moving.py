@@ -141,7 +141,7 @@ def test_every_change_arrives_once_while_leaders_die_and_the_link_breaks(cluster
             cluster.kill(leader := cluster.leader())
             caught_up(source)
             cluster.start(leader)
-            assert source.client_kill_filter(_type="replica") == 1
+            assert source.client_kill_filter(_type="slave") == 1
             caught_up(source)
             cluster.wait_ready()
     following.wait("safe")
