@@ -10,6 +10,8 @@ import struct
 from functools import wraps
 from random import Random
 
+import uvloop
+
 from raftkv.consensus.links import MAGIC, PROTOCOL_VERSION, Introduction, Links
 from raftkv.consensus.messages import encode
 
@@ -27,7 +29,7 @@ def on_loop(test):
 
     @wraps(test)
     def run(*args, **kwargs):
-        asyncio.run(asyncio.wait_for(test(*args, **kwargs), WAIT_S))
+        uvloop.run(asyncio.wait_for(test(*args, **kwargs), WAIT_S))
 
     return run
 
