@@ -56,10 +56,11 @@ class Edit:
 class _Tree:
     """Values that know what they take. The name of a member is kept once, however many objects have it."""
 
-    __slots__ = ("_bytes", "_names", "_uses", "box")
+    __slots__ = ("_bytes", "_names", "_strings", "_uses", "box")
 
     def __init__(self, root: Any) -> None:
         self._bytes = _TREE_BYTES
+        self._strings = 0
         self._names: dict[str, str] = {}
         self._uses: dict[str, int] = {}
         self.box = [self._adopt(root)]
@@ -67,6 +68,10 @@ class _Tree:
     @property
     def memory(self) -> int:
         return self._bytes + 2 * own_bytes(self._names)
+
+    @property
+    def strings(self) -> int:
+        return self._strings + len(self._names)
 
     def apply(self, edit: Edit) -> None:
         old, before = edit.present(), own_bytes(edit.holder)
@@ -90,6 +95,8 @@ class _Tree:
             return {self._use(name): self._adopt(one) for name, one in value.items()}
         if type(value) is list:
             return [self._adopt(one) for one in value].copy()  # without the room that it got for growing
+        if type(value) is str and len(value) > 1:
+            self._strings += 1
         return value
 
     def _release(self, value: Any) -> None:
@@ -101,6 +108,8 @@ class _Tree:
         elif type(value) is list:
             for one in value:
                 self._release(one)
+        elif type(value) is str and len(value) > 1:
+            self._strings -= 1
 
     def _use(self, name: str) -> str:
         if name in self._uses:
@@ -140,6 +149,11 @@ class Document:
         """About how many bytes it takes. O(1)."""
         form = self._form
         return _DOCUMENT_BYTES + (block(33 + len(form)) if isinstance(form, bytes) else form.memory)
+
+    @property
+    def strings(self) -> int:
+        """How many objects of the type str it keeps."""
+        return 0 if isinstance(self._form, bytes) else self._form.strings
 
     def __len__(self) -> int:
         """What it weighs where values are put into frames."""

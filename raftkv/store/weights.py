@@ -28,6 +28,8 @@ DEADLINE_BYTES: Final = 144
 _NUMBER_BYTES: Final = 32
 _SHARED_NUMBERS: Final = 257
 """Python has 0 to 256 anyway."""
+_TEXT_SAVES: Final = 49 - getsizeof("")
+"""What a str takes less here than in Python 3.11, whose sizes a document counts on every replica."""
 
 
 def _objects(objects: Iterable[object]) -> int:
@@ -77,7 +79,7 @@ WEIGHTS: Final = {
     "set": Weight(_set),
     "zset": Weight(_zset),
     "stream": Weight(_stream),
-    TYPE_NAME: Weight(lambda value, _: value.memory, walks=False),
+    TYPE_NAME: Weight(lambda value, _: value.memory - _TEXT_SAVES * value.strings, walks=False),
 }
 """A row for each of :data:`raftkv.store.kinds.KINDS`."""
 

@@ -119,6 +119,14 @@ def test_memory_usage_is_right_within_a_tenth(kind, keys, elements):
     assert sum(node.read(f"MEMORY USAGE {key}") for key in names) == pytest.approx(real, rel=0.1)
 
 
+def test_a_changed_document_weighs_what_its_copy_does():
+    node = Node()
+    node.apply(commands(f'JSON.SET old $ {{"long":"{"x" * 2000}","list":["aa","b"],"gone":{{"name":"text"}}}}'))
+    node.apply(commands("JSON.DEL old $.gone", 'JSON.STRAPPEND old $.list[*] "c"', "COPY old new"))
+    assert [node.machine.keyspace[0].get(key).strings for key in (b"old", b"new")] == [5, 5]
+    assert node.read("MEMORY USAGE old") == node.read("MEMORY USAGE new")
+
+
 def test_each_type_has_a_weight():
     assert set(WEIGHTS) == {kind.name for kind in KINDS}
 
