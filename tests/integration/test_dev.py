@@ -135,7 +135,7 @@ def test_a_killed_node_is_reported_and_the_others_go_on(start: Start):
     pid = dev.pids()[1]
     os.kill(pid, signal.SIGKILL)
     dev.wait_said("n2", str(pid), "killed by SIGKILL")
-    assert dev.said("node started", "id=n2")  # the end of its log
+    dev.wait_said("node started", "id=n2")  # the end of its log
     assert dev.stop() == 0
 
 

@@ -61,6 +61,16 @@ def empty(request):
         everywhere(cluster, lambda client: client.dbsize() == 0)
 
 
+def changes_members(cluster, *words):
+    """False: not now. A new cluster notes its members' disks by changes of its own, and there is one at a time."""
+    with redis.Redis(port=cluster.ports[cluster.leader()]) as client:
+        try:
+            client.execute_command(*words)
+        except redis.exceptions.TryAgainError:
+            return False
+    return True
+
+
 def wait_served(cluster):
     for client in [clients(cluster)[place] for place in cluster.running]:
         cluster_wait(lambda client=client: client.set("served", 1), "a write to an eventual database")
@@ -252,7 +262,7 @@ def test_a_new_member_gets_them_and_a_damaged_log_is_named(make_cluster):
         pipe.execute()
     cluster.join(3)
     name, port = cluster.members[3].node_id, cluster.members[3].peer_port
-    clients(cluster)[cluster.leader()].execute_command("RAFT.ADD", name, f"127.0.0.1:{port}")
+    wait_until(lambda: changes_members(cluster, "RAFT.ADD", name, f"127.0.0.1:{port}"), "it is added")
     new = clients(cluster)[3]
     cluster_wait(lambda: new.dbsize() == 501, "all keys at the new member")
     assert new.hgetall("h499") == {"f": "499", "g": "x"}
@@ -424,8 +434,7 @@ def test_a_member_that_leaves_has_told_the_others_everything(make_cluster, wait_
     writer = threading.Thread(target=write)
     writer.start()
     wait_until(lambda: written > 500, "it takes writes")
-    with redis.Redis(port=cluster.ports[leader]) as client:
-        client.execute_command("RAFT.REMOVE", f"n{leaving + 1}")
+    wait_until(lambda: changes_members(cluster, "RAFT.REMOVE", f"n{leaving + 1}"), "it is removed")
     cluster.kill(leaving)
     stop.set()
     writer.join()
