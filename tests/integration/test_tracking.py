@@ -16,6 +16,7 @@ KEYS = [f"k{number}" for number in range(20)]
 
 
 @pytest.mark.parametrize("place", ["leader", "follower"])
+@pytest.mark.skipif(redis.VERSION < (6,), reason="the cache of redis-py 5 does not work where hiredis is installed")
 def test_a_caching_client_ends_up_with_what_there_is(shared_cluster, wait_until, monkeypatch, place):
     """redis-py's own cache reads at one node while others write at all of them."""
     monkeypatch.setattr(CacheProxyConnection, "MIN_ALLOWED_VERSION", "7.0.0")  # of a Redis, though 6.0 can do it
