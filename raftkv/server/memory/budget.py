@@ -27,7 +27,7 @@ BYTES_A_STEP: Final = 512 * 1024
 """Under a limit that was lowered, an entry frees so much more than was added."""
 AHEAD_SHARE: Final = 256
 AHEAD_BYTES_MAX: Final = 64 * 1024
-"""An eviction frees at least one in so many bytes of the limit, or so many: choosing a few keys costs as much as a hundred."""
+"""An eviction frees at least one in so many bytes of the limit, or so many: small entries share its fixed cost."""
 BYTES_AN_ELEMENT: Final = 16
 """For so many bytes of commands, one element of the large values that they have changed is weighed."""
 MINUTE_MS: Final = 60_000
