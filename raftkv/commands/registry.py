@@ -15,6 +15,7 @@ from raftkv.commands.args import shown
 from raftkv.commands.instead import instead_of
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
+from raftkv.versions import LATEST
 
 if TYPE_CHECKING:
     from raftkv.store.keyspace import Database, Keyspace
@@ -61,8 +62,8 @@ class Context:
     _rng: Random | None = None
     gate: Gate | None = None
     """Runs the commands of a script, where it is not enough to call their functions."""
-    version: int = 3
-    """Of the entry (:mod:`raftkv.machine.vocabulary`): in the first, SCRIPT LOAD changed nothing."""
+    version: int = LATEST
+    """The cluster version of the entry being applied (:mod:`raftkv.versions`)."""
 
     publish: Publish | None = None
     """Tells subscribers what a script publishes."""

@@ -62,6 +62,9 @@ class Core:
     former: tuple[str, ...] = ()
     """Ids that the directory had before what it held was damaged."""
     halted: str = ""
+    apply_paused: str = ""
+    """Why the state machine must not be applied to, read or snapshotted; empty while it can be. The replica keeps
+    replicating and voting meanwhile."""
     changed: bool = True
     """Something changed that the next tick has to act on with all it does."""
     may_commit: bool = False
@@ -129,7 +132,7 @@ class Core:
     @property
     def wants_tick(self) -> bool:
         """Whether a tick is of use now. Without it a message costs none: the timer's suffices."""
-        return self.changed or self.may_commit or self.committed > self.applied
+        return self.changed or self.may_commit or (self.committed > self.applied and not self.apply_paused)
 
     @property
     def committed(self) -> int:

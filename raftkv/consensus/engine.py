@@ -114,6 +114,7 @@ class Engine(SyncObj):
         self._log = journal.log
         self.applying = (-1, 0)
         """(term, commit index) as of the last entries that were applied, or are being applied."""
+        self.may_apply: Callable[[], bool] = lambda: True
         self.nodes = _Nodes()
         snapshot_file = conf.fullDumpFile
         conf.journalFile = journal
@@ -211,7 +212,7 @@ class Engine(SyncObj):
     def apply(self) -> None:
         """Apply what is committed, or a slice of it: the next call goes on."""
         applied, commit = self.raftLastApplied, self.raftCommitIndex
-        if commit > applied:
+        if commit > applied and self.may_apply():
             self.applying = (self.raftCurrentTerm, commit)
             for payload, index, _ in self._journal.following(applied, commit - applied):
                 self._apply_entry(index, payload)

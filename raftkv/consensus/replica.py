@@ -181,6 +181,7 @@ class Replica:
             core.node_id, core.peers, conf, journal, core.transport, self._apply, self.replication.send_all
         )
         core.engine.use_serializer(self.snapshots)
+        core.engine.may_apply = lambda: not core.apply_paused
         journal.on_configuration = membership.appended
         journal.on_truncated = membership.truncated
         journal.committed = lambda: core.committed
@@ -271,7 +272,8 @@ class Replica:
     @property
     def has_more_to_do(self) -> bool:
         """The next tick should come soon: a replay, or a snapshot that is being loaded, goes on piece by piece."""
-        return self.core.committed > self.core.applied or self.snapshots.receiver.has_more_to_do
+        core = self.core
+        return (core.committed > core.applied and not core.apply_paused) or self.snapshots.receiver.has_more_to_do
 
     def on_durable(self) -> None:
         """The log reports that more of it is durable. Needs not be called unless ``core.awaits_disk``, or the

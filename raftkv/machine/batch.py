@@ -30,9 +30,10 @@ from typing import Final, NamedTuple
 
 from raftkv.errors import InvariantError
 from raftkv.fast import parse
+from raftkv.versions import LATEST
 
-VERSION: Final = 3
-"""Of entries: each is for commands that nodes which read only the one before do not know (:mod:`raftkv.machine.vocabulary`)."""
+VERSION: Final = LATEST
+"""The newest entry format. An entry's version is the cluster version it was proposed under (:mod:`raftkv.versions`)."""
 PLAIN: Final = 0
 TXN: Final = 1
 OPEN: Final = 2

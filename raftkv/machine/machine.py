@@ -57,6 +57,7 @@ from raftkv.store import rdb
 from raftkv.store.digest import StateDigest
 from raftkv.store.dump import dump
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
+from raftkv.versions import LATEST
 
 EXPIRE_PER_ENTRY: Final = 200
 """Due keys removed by one entry in each database; the rest (invisible already) waits for the next ones."""
@@ -85,6 +86,8 @@ class StateMachine:
         """The last entry applied here (the engine's own entries do not count)."""
         self.stamp_ms = 0
         """The newest stamp applied: time as the state sees it."""
+        self.cluster_version = LATEST
+        """The version that new entries are proposed under (:mod:`raftkv.versions`)."""
         self._digest = StateDigest(self.keyspace)
         self.audit = Audit(self._digest, digest_interval)
         self.expired_keys = 0

@@ -25,6 +25,7 @@ FUNCTION_LINES_MAX: Final = 70
 MAY_IMPORT: Final[dict[str, frozenset[str]]] = {
     "raftkv.errors": frozenset(),
     "raftkv.clock": frozenset(),
+    "raftkv.versions": frozenset(),
     "raftkv.config": frozenset({"errors", "config_values", "saved_text"}),
     "raftkv.config_values": frozenset({"errors"}),
     "raftkv.replicator": frozenset({"errors"}),
@@ -254,7 +255,7 @@ def layers(source: Source) -> Iterator[str]:
         if not within(name, "raftkv") or within(name, layer):
             continue
         part = name.split(".")[1] if "." in name else ""
-        if part not in MAY_IMPORT[layer] and part not in {"", "__version__"}:
+        if part not in MAY_IMPORT[layer] and part not in {"", "__version__", "versions"}:  # constants only
             allowed = ", ".join(sorted(MAY_IMPORT[layer])) or "nothing of raftkv"
             yield f"{source.path}:{line}: {layer} imports {name}; imports point down, it may import {allowed}"
 

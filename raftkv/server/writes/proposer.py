@@ -147,7 +147,7 @@ class Proposer:
         """Of an entry that is made now. While a disk is full, only version 3 puts back what a waiting client has not got."""
         if version == GROUP_VERSIONS[WAITING] and self._machine.refusal is not None and self.all_read_version_3():
             version = 3
-        return header(self._clock.wall_ms(), version)
+        return header(self._clock.wall_ms(), max(version, self._machine.cluster_version))
 
     def _propose(self, tickets: list[Ticket], preface: Preface | None) -> None:
         if preface is not None:

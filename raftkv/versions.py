@@ -1,0 +1,19 @@
+"""Cluster versions.
+
+A cluster version fixes what a log entry means: which commands exist and what each one does. Every entry carries the
+version that it was proposed under, so an old log replays to the state that was acknowledged when it was written.
+Code whose behaviour changed between versions branches on ``Context.version``.
+"""
+
+from typing import Final
+
+V1: Final = 1
+"""Strings, lists, sets, hashes, sorted sets, transactions and client sessions."""
+V2: Final = 2
+"""Scripts, streams, blocking commands, bitmaps, HyperLogLogs and geospatial indexes."""
+V3: Final = 3
+"""Users, ``maxmemory``, JSON and idempotency keys."""
+V4: Final = 4
+"""The replicated cluster version, forwarding sessions, majority digests and scripts that behave as on Redis 7."""
+LATEST: Final = V4
+"""The highest version that this build supports."""
