@@ -111,6 +111,14 @@ class ForwardedError(RaftKVError):
         self.definite = definite
 
 
+class InternalError(RaftKVError):
+    """A bug in raftkv stopped a command that had no effect. If it may have had one, the outcome is unknown instead."""
+
+    def __init__(self) -> None:
+        # Sessions store this reply, so the text must be the same on every replica.
+        super().__init__("internal error: the command was not executed. This is a bug in raftkv; see the server log")
+
+
 class ConfigError(RaftKVError):
     """A setting is unknown or has a value outside what is allowed; names setting, source and remedy."""
 

@@ -144,6 +144,19 @@ tests:
           - {labels: '{alertname="RaftkvArchiveFails", instance="n2"}', value: 1}
           - {labels: '{alertname="RaftkvArchiveBehind", instance="n2"}', value: 1}
 
+  - name: one read hits a bug on n1
+    interval: 1m
+    input_series:
+      - {series: 'raftkv_internal_errors_total{job="raftkv", instance="n1", where="read"}', values: 0x2 1x20}
+      - {series: 'raftkv_internal_errors_total{job="raftkv", instance="n1", where="apply"}', values: 0x23}
+      - {series: 'raftkv_internal_errors_total{job="raftkv", instance="n2", where="read"}', values: 0x23}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 2m, exp_samples: []}
+      - expr: count by (alertname, instance, where) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: [{labels: '{alertname="RaftkvInternalError", instance="n1", where="read"}', value: 1}]
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: []}
+
   - name: a store is full, and a cache is as full as it should be
     interval: 1m
     input_series:

@@ -41,6 +41,13 @@ groups:
           summary: "{{ $labels.instance }} of {{ $labels.job }} stopped serving"
           remedy: "Its /health and its log say why, and what to do."
 
+      - alert: RaftkvInternalError
+        expr: increase(raftkv_internal_errors_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} hit a bug in raftkv ({{ $labels.where }})"
+          remedy: "Search its log for 'internal error' and report the traceback. Until it is fixed, avoid the request that causes it."
+
       - alert: RaftkvMemberUnreachable
         expr: raftkv_raft_peer_connected == 0 and on (job, instance) raftkv_raft_role{role="leader"} == 1
         for: 1m

@@ -20,7 +20,7 @@ from raftkv import __version__
 from raftkv.replicator import PeerStatus, ReplicationStatus
 from raftkv.server.context import Node, databases_of
 from raftkv.server.disk import ArchiveState
-from raftkv.server.telemetry import Histogram, Metrics, logs
+from raftkv.server.telemetry import Histogram, Metrics, internal_errors, logs
 
 if TYPE_CHECKING:
     from raftkv.eventual.exchange import Exchange
@@ -272,6 +272,9 @@ def _node() -> tuple[Metric, ...]:
                ("version", "python", "node", "cluster")),
         Metric("raftkv_log_lines_dropped_total", "counter", "Log lines that standard error or the logfile did not take in time.",
                _one(lambda _: logs.lines_dropped())),
+        Metric("raftkv_internal_errors_total", "counter",
+               "Unexpected exceptions that the node survived. Each is a bug; the log has the traceback.",
+               lambda _: [((where,), count) for where, count in internal_errors.counts.items()], ("where",)),
         Metric("raftkv_uptime_seconds", "gauge", "Since the start of this node.",
                _one(lambda s: s.node.clock.monotonic() - s.node.started)),
         Metric("raftkv_recovery_seconds", "gauge",

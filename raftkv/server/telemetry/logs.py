@@ -78,6 +78,10 @@ class Logger:
         """As :meth:`error`, with the exception that is being handled and its traceback."""
         self._log(logging.ERROR, message, fields, with_exception=True)
 
+    def failure(self, message: str, traceback: str, /, **fields: object) -> None:
+        """As :meth:`error`, with a traceback that the caller has formatted."""
+        self._logger.error("%s", message, extra={"fields": fields, "traceback": traceback})
+
     def _log(self, level: int, message: str, fields: dict[str, object], *, with_exception: bool = False) -> None:
         if self._logger.isEnabledFor(level):
             self._logger.log(level, "%s", message, extra={"fields": fields}, exc_info=with_exception)
@@ -180,6 +184,8 @@ class _Formatter(logging.Formatter):
             error = record.exc_info[1]
             found["error"] = self._mask.text(f"{type(error).__name__}: {error}")
             found["traceback"] = self._mask.text(self.formatException(record.exc_info))
+        elif traceback := getattr(record, "traceback", ""):
+            found["traceback"] = self._mask.text(traceback)
         return found
 
 
