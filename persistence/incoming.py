@@ -48,6 +48,7 @@ class Directory(Protocol):
     def parts(self) -> list[str]: ...
     def remove_part(self, name: str) -> None: ...
     def publish(self, path: str, info: SnapshotInfo) -> None: ...
+    def replace(self, path: str, info: SnapshotInfo) -> None: ...
 
 
 class IncomingSnapshot:
@@ -229,12 +230,15 @@ class IncomingSnapshot:
         """Make what was written durable. May run on another thread."""
         self._opened().fdatasync()
 
-    def publish(self) -> SnapshotInfo:
-        """Make it visible under its name; it must be whole and synced. Raises OSError."""
+    def publish(self, *, replacing: bool = False) -> SnapshotInfo:
+        """Make it visible under its name; it must be whole and synced. Raises OSError.
+
+        With ``replacing`` the store's other snapshots are moved aside.
+        """
         info, file = self._info, self._opened()
         if info is None:
             raise SnapshotError(f"snapshot {self.name} is incomplete: {self.offset} of {self.total_bytes} bytes")
-        self._store.publish(self._path, info)
+        (self._store.replace if replacing else self._store.publish)(self._path, info)
         file.close()
         self._file = None
         return info

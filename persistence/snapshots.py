@@ -2,6 +2,10 @@
 
 A file is written beside (``.part``), synced, renamed and the directory synced, so a name that ends in ``.snap`` is
 always a complete file; what the disk does to it later is found by its checksums (:mod:`persistence.snapshot_file`).
+
+A snapshot that repairs a wrong state replaces the others (:meth:`SnapshotStore.replace`). It is first renamed to
+``NAME.replacing``, which is the commit point; then the old ones move to ``replaced/``; then it gets its name. Opening
+the store finishes what a crash interrupted, so a replaced snapshot never serves as a fallback.
 """
 
 from __future__ import annotations
@@ -50,6 +54,11 @@ __all__ = [
 
 INPUT_SLICE_BYTES = 1 << 20
 """Content is compressed in pieces of this size, which bounds the memory of one chunk."""
+REPLACING_SUFFIX = ".replacing"
+REPLACED = "replaced"
+"""Subdirectory with the snapshots that state repairs replaced."""
+REPLACED_MAX = 4
+"""Files kept there, the newest: normally those of the last two repairs."""
 
 
 class SnapshotWriter:
@@ -143,6 +152,7 @@ class SnapshotStore:
         self._keep = keep
         self._verified: dict[str, SnapshotInfo] = {}
         self.files.make_dir(directory)
+        self._finish_replacing()
         parts, names = self.parts(), self._names()
         useful = parts[-1:] if not names or (parts and order(parts[-1]) > order(names[0])) else []
         for name in self.files.listdir(directory):
@@ -290,6 +300,37 @@ class SnapshotStore:
         for part in self.parts():
             if order(part) <= order(info.name):
                 self.remove_part(part)
+
+    def replace(self, path: str, info: SnapshotInfo) -> None:
+        """:meth:`publish`, and move the snapshots that are not newer to :attr:`replaced_path`. Raises OSError."""
+        self.files.rename(path, join(self.directory, info.name + REPLACING_SUFFIX))
+        self._finish_replacing()
+        self._verified[info.name] = info
+
+    @property
+    def replaced_path(self) -> str:
+        """The directory in which replaced snapshots are kept for inspection."""
+        return join(self.directory, REPLACED)
+
+    def _finish_replacing(self) -> None:
+        files, aside = self.files, self.replaced_path
+        for marked in files.listdir(self.directory):
+            name = marked.removesuffix(REPLACING_SUFFIX)
+            if name == marked or not NAME.fullmatch(name):
+                continue
+            files.fsync_dir(self.directory)  # the replacement is durable before anything leaves
+            files.make_dir(aside)
+            for old in self._names():
+                if old <= name:
+                    files.rename(join(self.directory, old), join(aside, old))
+                    self._verified.pop(old, None)
+                    self.damaged.pop(old, None)
+            for old in [one for one in files.listdir(aside) if NAME.fullmatch(one)][:-REPLACED_MAX]:
+                files.unlink(join(aside, old))
+            files.fsync_dir(aside)
+            files.fsync_dir(self.directory)
+            files.rename(join(self.directory, marked), join(self.directory, name))
+            files.fsync_dir(self.directory)
 
     def _prune(self) -> None:
         """Delete what is older than the newest ``keep`` that are not known to be damaged."""

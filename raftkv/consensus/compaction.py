@@ -87,7 +87,7 @@ class Retention:
     def tick(self) -> None:
         """Ask for a snapshot when it is time."""
         core, policy, snapshots = self._core, self._policy, self._snapshots
-        if snapshots.checking or snapshots.rests:
+        if snapshots.checking or snapshots.rests or core.apply_paused:
             return
         grown = core.applied - snapshots.index >= policy.entries
         if grown or snapshots.failed or core.log.bytes_from(snapshots.index + 1) >= policy.log_bytes:

@@ -133,6 +133,10 @@ class Engine(SyncObj):
         """Take another snapshot when asked, even of the entry that the last one ends with."""
         self._SyncObj__lastSerializedEntry = 0
 
+    def skip_to(self, index: int) -> None:
+        """The state machine was replaced by a snapshot that ends at the committed entry ``index``: apply goes on there."""
+        self._SyncObj__raftLastApplied = index
+
     def use_voters(self, others: Iterable[str], now: float) -> None:
         """From now on these vote beside this node (fault 7 of consensus.md: not the engine's own membership code)."""
         before = self.otherNodes

@@ -158,6 +158,8 @@ class ReadIndexReply:
 SEAL_BYTES: Final = 20
 """What tells a snapshot's file from any other of the same snapshot: its checksums
 (:mod:`persistence.snapshot_file`)."""
+REPAIR_TERM: Final = 0
+"""The term of chunks and acknowledgements that belong to a state repair, whose source need not lead. No leader has it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,6 +192,20 @@ class SnapshotAck:
 
 
 @dataclass(frozen=True, slots=True)
+class RepairRequest:
+    """To any member: send me a snapshot that covers ``index`` (:mod:`raftkv.consensus.state_repair`). It is repeated."""
+
+    index: int
+
+
+@dataclass(frozen=True, slots=True)
+class RepairReply:
+    """Whether the member is writing or sending the snapshot that a :class:`RepairRequest` asked for."""
+
+    accepted: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Application:
     """Bytes of a layer above (forwarded commands and their replies)."""
 
@@ -202,6 +218,7 @@ class Application:
 Message: TypeAlias = (
     AppendEntries | Heartbeat | AppendReply | RequestVote | Vote | PreVote | PreVoteGranted | TermNotice | TimeoutNow
     | ReadProbe | ReadProbeAck | ReadIndexRequest | ReadIndexReply | SnapshotChunk | SnapshotAck | Application
+    | RepairRequest | RepairReply
 )  # fmt: skip
 
 _LENGTH: Final = struct.Struct("!I")
@@ -234,6 +251,8 @@ _FIXED: Final[dict[int, tuple[Callable[..., Message], struct.Struct, tuple[str, 
         struct.Struct(f"!QQ{SEAL_BYTES}sQ??"),
         ("term", "index", "seal", "offset", "installed", "damaged"),
     ),
+    23: (RepairRequest, struct.Struct("!Q"), ("index",)),
+    24: (RepairReply, struct.Struct("!?"), ("accepted",)),
 }
 
 

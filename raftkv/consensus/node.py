@@ -148,6 +148,7 @@ class RaftNode:
         self.replica.on_reads = self._schedule_reads
         self.replica.snapshots.on_written = self._on_snapshot
         self.replica.snapshots.receiver.on_end = self._on_received
+        self.replica.state_repair.on_repaired.append(self._on_repaired)
 
     # ------------------------------------------------------------ life
     async def start(self, worked_s: Callable[[], float]) -> None:
@@ -338,6 +339,11 @@ class RaftNode:
         else:
             self._report.warning("the leader's snapshot cannot be taken, and will be tried again", snapshot=name, bytes=size,
                          reason=error.strerror or str(error))  # fmt: skip
+
+    def _on_repaired(self, source: str, index: int) -> None:
+        self._report.warning("state repaired; the old snapshots are in snapshots/replaced", source=source, index=index)
+        for listener in self.on_received:
+            listener()
 
     # ------------------------------------------------------------ Replicator
     @property

@@ -31,6 +31,7 @@ from raftkv.consensus.journal import JournalAdapter, WriteAheadLog
 from raftkv.consensus.leadership import Transfer
 from raftkv.consensus.membership import Membership
 from raftkv.consensus.messages import (
+    REPAIR_TERM,
     AppendEntries,
     AppendReply,
     Heartbeat,
@@ -41,6 +42,8 @@ from raftkv.consensus.messages import (
     ReadIndexRequest,
     ReadProbe,
     ReadProbeAck,
+    RepairReply,
+    RepairRequest,
     RequestVote,
     SnapshotAck,
     SnapshotChunk,
@@ -56,6 +59,7 @@ from raftkv.consensus.snapshot_receiver import Aside, Staged, at_once
 from raftkv.consensus.snapshot_sender import Info
 from raftkv.consensus.snapshots import Snapshots, Store, Writer, begins_late
 from raftkv.consensus.stall import StallGuard
+from raftkv.consensus.state_repair import StateRepair
 from raftkv.consensus.syncing import Syncing
 from raftkv.errors import RaftKVError
 
@@ -154,6 +158,7 @@ class Replica:
         self.reads = ReadIndex(core)
         self.syncing = Syncing(core, self.reads)
         self.snapshots = Snapshots(core, self.replication, self.membership, store, writer, machine, loaded, aside)
+        self.state_repair = StateRepair(core, self.snapshots)
         self.retention = Retention(core, compaction, self.snapshots, self.replication)
         self.transfer = Transfer(core, self.replication, self.reads.lease)
         self.stall = StallGuard(core, self.replication, self.transfer)
@@ -207,6 +212,8 @@ class Replica:
             ReadIndexReply: lambda _peer, message: self.reads.on_reply(message),
             SnapshotChunk: self._on_chunk,
             SnapshotAck: self.snapshots.sender.on_ack,
+            RepairRequest: self.state_repair.on_request,
+            RepairReply: self.state_repair.on_reply,
         }
 
     # ------------------------------------------------------------ in
@@ -307,6 +314,7 @@ class Replica:
         self.membership.tick()
         self.stall.tick()
         self.transfer.tick()
+        self.state_repair.tick()
         self.snapshots.sender.send()
         self.snapshots.receiver.tick()
         self._expire_pending()
@@ -360,7 +368,9 @@ class Replica:
             self.reads.on_probe(peer, message)
 
     def _on_chunk(self, peer: str, message: SnapshotChunk) -> None:
-        if self.appends.accept_leader(peer, message.term):
+        if message.term == REPAIR_TERM:
+            self.snapshots.receiver.on_repair_chunk(peer, message)
+        elif self.appends.accept_leader(peer, message.term):
             self.snapshots.receiver.on_chunk(peer, message)
 
     # ------------------------------------------------------------ proposals

@@ -11,6 +11,9 @@ each of which covers all before it, prove it again. A part that is useless now i
 
 A disk that does not take the file ends the transfer, not the node: what it has stays as it is. The next one begins
 after a pause, which grows with each that was begun in vain; a file for which there is no room is not begun.
+
+The snapshot of a state repair (:mod:`raftkv.consensus.state_repair`) arrives the same way, from any member. A leader's
+snapshot takes precedence over it.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from persistence.errors import CorruptSnapshotError
 from persistence.reserve import is_full
 from persistence.snapshot_file import snapshot_name
 from raftkv.consensus.core import Core
-from raftkv.consensus.messages import SnapshotAck, SnapshotChunk
+from raftkv.consensus.messages import REPAIR_TERM, SnapshotAck, SnapshotChunk
 from raftkv.consensus.snapshot_sender import Info
 from raftkv.errors import InvariantError
 
@@ -57,7 +60,7 @@ class Incoming(Protocol):
     def write(self, offset: int, data: bytes) -> None: ...
     def advance(self, sink: Callable[[bytes], object], limit: int) -> bool: ...
     def sync(self) -> None: ...
-    def publish(self) -> Info: ...
+    def publish(self, *, replacing: bool = False) -> Info: ...
     def abort(self) -> None: ...
 
 
@@ -69,6 +72,18 @@ class Staged(Protocol):
     def release(self, slots: int) -> bool: ...
 
 
+class Repair(Protocol):
+    """A state repair that is in progress, as the receiver sees it."""
+
+    def wants(self, peer: str, index: int) -> bool:
+        """Whether the snapshot of ``peer`` that ends at ``index`` would repair this replica."""
+        ...
+
+    def can_install(self, index: int) -> bool: ...
+    def install(self, info: Info, staged: Staged) -> None: ...
+    def try_next_source(self) -> None: ...
+
+
 class _Transfer:
     """One file, the state that is made of it, and the leadership that it comes from."""
 
@@ -77,10 +92,15 @@ class _Transfer:
         self.total_bytes, self.seal = message.total_bytes, message.seal
         self.incoming = incoming
         self.staged = staged
-        self.peer, self.term = "", 0
+        self.peer, self.term = "", message.term
         self.syncing: Callable[[], bool] | None = None
         """Set while the complete file is being made durable."""
         self.is_durable = False
+
+    @property
+    def repairs(self) -> bool:
+        """Whether the file belongs to a state repair."""
+        return self.term == REPAIR_TERM
 
     def is_of(self, message: SnapshotChunk) -> bool:
         """Whether the message belongs to the very same file."""
@@ -90,7 +110,7 @@ class _Transfer:
 
 
 class SnapshotReceiver:
-    """At most one transfer at a time: from the leader."""
+    """At most one transfer at a time: from the leader, or from the source of a state repair."""
 
     def __init__(
         self,
@@ -118,11 +138,17 @@ class SnapshotReceiver:
         self.on_end: Callable[[str, int, OSError | None], None] | None = None
         """Called with (file name, bytes, error): it was installed, or failed in a way that is news."""
         self.installed_total = 0
+        self.repair: Repair | None = None
 
     @property
     def is_receiving(self) -> bool:
         """A part of a leader's snapshot is here."""
         return self._transfer is not None
+
+    @property
+    def is_complete(self) -> bool:
+        """All bytes of a snapshot are here: its sender is not needed any more."""
+        return self._transfer is not None and self._transfer.incoming.offset == self._transfer.total_bytes
 
     @property
     def shortage(self) -> str:
@@ -142,6 +168,16 @@ class SnapshotReceiver:
         if not self._is_needed(message.index, message.last_term):
             self._not_needed(peer, message)
             return
+        self._take(peer, message)
+
+    def on_repair_chunk(self, peer: str, message: SnapshotChunk) -> None:
+        """A piece from the source of a state repair. A sender whose file is not wanted is told to stop."""
+        if self.repair is None or not self.repair.wants(peer, message.index):
+            self._core.wire.send(peer, _installed(REPAIR_TERM, message.index, message.seal, message.total_bytes))
+        elif self._transfer is None or self._transfer.repairs:
+            self._take(peer, message)
+
+    def _take(self, peer: str, message: SnapshotChunk) -> None:
         transfer = self._transfer_of(message)
         if transfer is None:
             return
@@ -235,7 +271,7 @@ class SnapshotReceiver:
         if self._released is not None and not self._released.release(RELEASE_SLOTS):
             self._released = None
         refused, transfer = self._refused, self._transfer
-        if refused is not None and not self._is_needed(refused[0], refused[1]):
+        if refused is not None and self.repair is None and not self._is_needed(refused[0], refused[1]):
             self._cured()
         if transfer is None:
             return
@@ -248,12 +284,19 @@ class SnapshotReceiver:
             self._give_up(transfer, error)
 
     def _go_on(self, transfer: _Transfer) -> None:
-        core = self._core
-        if not self._is_needed(transfer.index, transfer.last_term):
+        core, repair = self._core, self.repair
+        if transfer.repairs:
+            needed = repair is not None and repair.wants(transfer.peer, transfer.index)
+        else:
+            needed = self._is_needed(transfer.index, transfer.last_term)
+        if not needed:
             self._drop()
         elif not transfer.is_durable:
             if self._stages:
                 self._load_slice(transfer)
+        elif transfer.repairs:
+            if repair is not None and repair.can_install(transfer.index):
+                self._end(transfer)
         elif (core.term, core.engine.leader_id) == (transfer.term, transfer.peer):
             self._end(transfer)
         # Else the next leader's first piece says whether it has the same file.
@@ -272,18 +315,28 @@ class SnapshotReceiver:
             self._acknowledge(transfer, damaged=True)
         except InvariantError as error:
             self._stages = False
+            if transfer.repairs and self.repair is not None:
+                core.count("snapshots_damaged")
+                self._drop()
+                self.repair.try_next_source()
+                return
             core.halt(f"snapshot {snapshot_name(transfer.index, transfer.last_term)} cannot be loaded: {error.message}")
 
     def _end(self, transfer: _Transfer) -> None:
         core = self._core
-        info = transfer.incoming.publish()
+        repair = self.repair if transfer.repairs else None
+        info = transfer.incoming.publish(replacing=repair is not None)
         self._transfer = None
-        self._install(transfer.peer, transfer.term, info, transfer.staged)
+        if repair is None:
+            self._install(transfer.peer, transfer.term, info, transfer.staged)
+        else:
+            repair.install(info, transfer.staged)
         self._released = transfer.staged
         if not core.halted:
             self.installed_total += 1
             self._cured()
-            self._tell(transfer, None)
+            if repair is None:
+                self._tell(transfer, None)
             message = _installed(transfer.term, transfer.index, transfer.seal, transfer.total_bytes)
             core.wire.send(transfer.peer, message)
 

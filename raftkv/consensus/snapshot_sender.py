@@ -8,6 +8,8 @@ with it.
 
 A message may be lost, repeated or late. The follower says what it holds of which file, and that is where sending goes
 on.
+
+Any member also sends snapshots to replicas that ask for a state repair (:meth:`SnapshotSender.offer`).
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from typing import Final, Protocol
 
 from persistence.errors import SnapshotError
 from raftkv.consensus.core import Core
-from raftkv.consensus.messages import SnapshotAck, SnapshotChunk
+from raftkv.consensus.messages import REPAIR_TERM, SnapshotAck, SnapshotChunk
 from raftkv.consensus.replication import Replication
 from raftkv.replicator import SnapshotFile
 
@@ -61,6 +63,8 @@ class Info(Protocol):
 class _Sending:
     info: Info
     file: SnapshotFile
+    repairs: bool
+    """The peer asked for it; otherwise it is a follower that is behind this leader's log."""
     acked: int = 0
     sent: int = 0
     doubts: int = 0
@@ -103,13 +107,28 @@ class SnapshotSender:
         needed: tuple[str, ...] = ()
         if self._core.is_leader:
             needed = tuple(peer for peer, one in self._replication.progress.items() if one.needs_snapshot)
-        for peer in [one for one in self._sending if one not in needed]:
-            self._end(peer)
+        for peer, sending in list(self._sending.items()):
+            if not sending.repairs:
+                if peer not in needed:
+                    self._end(peer)
+            elif peer in needed or self._core.apply_paused:  # it must catch up first; or this state is in doubt
+                self._end(peer)
+            else:
+                self._send_to(peer)
         for peer in needed:
             self._send_to(peer)
 
+    def offer(self, peer: str, index: int) -> bool:
+        """Send ``peer`` a snapshot that covers ``index`` for its state repair. False when there is no such file."""
+        sending = self._sending.get(peer)
+        if sending is not None:
+            if not sending.repairs or sending.info.meta.index >= index:
+                return True
+            self._end(peer)
+        return self.index(peer) >= index and self._begin(peer, repairs=True) is not None
+
     def _send_to(self, peer: str) -> None:
-        sending = self._sending.get(peer) or self._begin(peer)
+        sending = self._sending.get(peer) or self._begin(peer, repairs=False)
         if sending is None:
             return
         core, info = self._core, sending.info
@@ -134,12 +153,15 @@ class SnapshotSender:
                 self._distrust(peer, info)
                 return
             meta = info.meta
-            chunk = SnapshotChunk(core.term, meta.index, meta.term, total, info.seal, sending.sent, data)
+            chunk = SnapshotChunk(self._term_of(sending), meta.index, meta.term, total, info.seal, sending.sent, data)
             if not core.wire.send(peer, chunk):
                 return
             sending.sent += len(data)
 
-    def _begin(self, peer: str) -> _Sending | None:
+    def _term_of(self, sending: _Sending) -> int:
+        return REPAIR_TERM if sending.repairs else self._core.term
+
+    def _begin(self, peer: str, *, repairs: bool) -> _Sending | None:
         core, info = self._core, self._newest()
         if info is None:
             return None
@@ -150,7 +172,7 @@ class SnapshotSender:
             self._write_another()
             return None
         now = core.monotonic()
-        sending = self._sending[peer] = _Sending(info, file, last_ack=now, last_progress=now)
+        sending = self._sending[peer] = _Sending(info, file, repairs, last_ack=now, last_progress=now)
         core.count("snapshots_started")
         return sending
 
@@ -168,19 +190,24 @@ class SnapshotSender:
         """The follower got further; at the end entries go on after the snapshot."""
         core = self._core
         sending = self._sending.get(peer)
-        progress = self._replication.progress.get(peer)
-        if message.term != core.term or not core.is_leader or sending is None or progress is None:
+        if sending is None or message.term != self._term_of(sending):
             return
+        progress = None
+        if not sending.repairs:
+            progress = self._replication.progress.get(peer)
+            if not core.is_leader or progress is None:
+                return
         info, offset = sending.info, message.offset
         if (message.index, message.seal) != (info.meta.index, info.seal) or offset > info.size_bytes:
             return
         sending.last_ack = core.monotonic()
         if message.installed:
             self._end(peer)
-            progress.needs_snapshot = False
-            progress.restart(message.index + 1)
-            if progress.next_index <= core.log.first_index:
-                progress.needs_snapshot = True  # the log was compacted meanwhile: the next snapshot follows
+            if progress is not None:
+                progress.needs_snapshot = False
+                progress.restart(message.index + 1)
+                if progress.next_index <= core.log.first_index:
+                    progress.needs_snapshot = True  # the log was compacted meanwhile: the next snapshot follows
             return
         sending.doubts += message.damaged
         if sending.doubts >= DOUBTS_MAX:

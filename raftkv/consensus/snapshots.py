@@ -144,6 +144,8 @@ class Snapshots:
     @property
     def failure(self) -> str:
         """Why it could not be written, in words."""
+        if self._core.apply_paused:
+            return f"apply is paused ({self._core.apply_paused})"
         error = self.error
         return error.strerror or str(error) if error is not None else "the process that wrote it ended"
 
@@ -184,11 +186,11 @@ class Snapshots:
             self.request()
 
     def settle(self) -> None:
-        """After the engine's tick: a request that it did not take up had nothing new to write."""
+        """After the engine's tick: a request that it did not take up had nothing new to write, or apply is paused."""
         if self._requested:
             self._requested = False
             if self.on_written is not None:
-                self.on_written(self.index, True)
+                self.on_written(self.index, not self._core.apply_paused)
 
     # ------------------------------------------------------------ the engine's serializer
     def checkSerializing(self) -> tuple[int, int | None]:  # noqa: N802 -- the engine's name
@@ -210,6 +212,8 @@ class Snapshots:
 
     def serialize(self, data: tuple[None, Entry, Entry, object], compact_to: int) -> None:
         """The engine wants a snapshot that ends with the entry ``data[1]``."""
+        if self._core.apply_paused:
+            return  # the state may be wrong
         payload, index, term = data[1]
         extra = wrap(self._membership.for_snapshot, payload)
         if len(extra) > EXTRA_BYTES_MAX:
@@ -247,6 +251,15 @@ class Snapshots:
             core.journal.view_first = meta.index - 1
             last, before = log.entry(meta.index), log.entry(meta.index - 1)
         return None, last, before, []
+
+    def adopt_repair(self, info: Info, staged: Staged) -> None:
+        """Go over to another member's snapshot, which is not behind what was applied here. The log stays as it is."""
+        self._state.adopt(staged)
+        self.newest, self.previous_index = info, info.meta.index  # no older snapshot is left to fall back on
+        configuration, _ = unwrap(info.meta.extra)
+        if configuration is not None and configuration.index > self._membership.for_snapshot.index:
+            self._membership.reset(configuration)
+        self._core.engine.skip_to(info.meta.index)
 
     def _use(self, info: Info | None) -> None:
         self.previous_index = self.index

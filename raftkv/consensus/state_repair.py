@@ -1,0 +1,150 @@
+"""Replaces the state of a replica that cannot be trusted with a snapshot of another member.
+
+Only the state machine is wrong: the log, the term and the vote are not, and stay. The replica pauses apply, goes on
+replicating and voting, and asks one source after another for a snapshot. The file travels through the ordinary sender
+and receiver. A source need not lead, and the replica may.
+
+The snapshot must cover all that this replica has applied, so the applied index never goes back: no reader sees time
+run backwards and no entry has its side effects (messages, replies to blocked clients) twice. It is installed only once
+this replica knows its last entry to be committed, so the local log continues from it and is never cut.
+
+A crash before the file is in place leaves the replica as it was, and whatever asked for the repair finds the fault
+again. A crash after that leaves it repaired (:meth:`persistence.snapshots.SnapshotStore.replace`).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from raftkv.consensus.core import Core
+from raftkv.consensus.messages import RepairReply, RepairRequest
+from raftkv.consensus.snapshot_receiver import Staged
+from raftkv.consensus.snapshot_sender import Info
+from raftkv.consensus.snapshots import Snapshots
+
+REQUEST_INTERVAL_S: Final = 0.05
+"""The request is repeated this often, so a source keeps no state for it and each reply shows that the source lives."""
+SILENCE_S: Final = 2.0
+"""A source that has not replied for this long is given up."""
+PREPARATION_S: Final = 120.0
+"""A source that accepts but sends nothing for this long is given up: its disk may hang."""
+
+
+class StateRepair:
+    """Both sides of a state repair: fetches a snapshot for this replica, and serves the requests of others."""
+
+    def __init__(self, core: Core, snapshots: Snapshots) -> None:
+        self._core = core
+        self._snapshots = snapshots
+        self._sources: deque[str] = deque()
+        """The first one is being asked."""
+        self._index = 0
+        self._request_due = self._last_reply = self._last_receiving = 0.0
+        self.on_repaired: list[Callable[[str, int], None]] = []
+        """Called with the source and the snapshot's index when apply resumes."""
+
+    # ------------------------------------------------------------ the replica under repair
+    @property
+    def active(self) -> bool:
+        """Whether this replica is waiting for a snapshot that repairs it."""
+        return bool(self._sources)
+
+    def start(self, sources: Sequence[str], index: int, reason: str) -> None:
+        """Pause apply until the state is replaced by a snapshot that covers ``index``, from one of ``sources``.
+
+        The sources must understand :class:`RepairRequest`; they are tried in turn until one succeeds. A call during a
+        repair replaces the sources and may raise the index; a transfer that still qualifies goes on.
+        """
+        core = self._core
+        others = deque(one for one in sources if one != core.node_id)
+        if not others or not reason:
+            msg = "a state repair needs another member as its source, and a reason"
+            raise ValueError(msg)
+        if self.active and self._sources[0] in others:
+            others.rotate(-others.index(self._sources[0]))
+        else:
+            self._restart_timers()
+        if not self.active:
+            core.count("state_repairs_started")
+            self._index = 0
+        self._sources, self._index = others, max(self._index, index)
+        self._snapshots.receiver.repair = self
+        core.apply_paused, core.changed = reason, True
+
+    @property
+    def _needed_index(self) -> int:
+        # A snapshot overlaps the log by two entries, and the log begins with entry 1.
+        return max(self._index, self._core.applied, 2)
+
+    def tick(self) -> None:
+        """Repeat the request, and give up a source that does not deliver."""
+        if not self.active:
+            return
+        core, receiver = self._core, self._snapshots.receiver
+        now = core.monotonic()
+        if receiver.is_complete:
+            self._restart_timers()
+            return
+        if receiver.is_receiving:
+            self._last_receiving = now
+        if now - self._last_reply > SILENCE_S or now - self._last_receiving > PREPARATION_S:
+            self.try_next_source()
+        if now >= self._request_due:
+            self._request_due = now + REQUEST_INTERVAL_S
+            sent = core.wire.send(self._sources[0], RepairRequest(self._needed_index))
+            if not sent and not receiver.is_receiving:
+                self.try_next_source()
+
+    def on_reply(self, peer: str, message: RepairReply) -> None:
+        """The answer to a request."""
+        if not self.active or peer != self._sources[0]:
+            return
+        if message.accepted:
+            self._last_reply = self._core.monotonic()
+        elif not self._snapshots.receiver.is_complete:
+            self.try_next_source()
+
+    def try_next_source(self) -> None:
+        """The current source is of no use now. It gets another turn after all the others."""
+        self._sources.rotate(-1)
+        self._restart_timers()
+
+    def _restart_timers(self) -> None:
+        self._last_reply = self._last_receiving = self._core.monotonic()
+
+    def wants(self, peer: str, index: int) -> bool:
+        """Whether the snapshot of ``peer`` that ends at ``index`` would repair this replica."""
+        return peer == self._sources[0] and index >= self._needed_index
+
+    def can_install(self, index: int) -> bool:
+        """Whether the log continues from ``index``, and no snapshot of the wrong state can appear afterwards."""
+        return self._core.committed >= index and not self._snapshots.is_writing
+
+    def install(self, info: Info, staged: Staged) -> None:
+        """Adopt the snapshot, which is durable under its name, and resume apply."""
+        core, source = self._core, self._sources[0]
+        self._snapshots.adopt_repair(info, staged)
+        self._sources.clear()
+        self._snapshots.receiver.repair = None
+        core.apply_paused, core.changed = "", True
+        core.count("state_repairs_completed")
+        for listener in self.on_repaired:
+            listener(source, info.meta.index)
+
+    # ------------------------------------------------------------ the source
+    def on_request(self, peer: str, message: RepairRequest) -> None:
+        """Send ``peer`` a snapshot, after writing one if the newest is too old; or refuse."""
+        self._core.wire.send(peer, RepairReply(self._serve(peer, message.index)))
+
+    def _serve(self, peer: str, index: int) -> bool:
+        core, snapshots = self._core, self._snapshots
+        if core.apply_paused:
+            return False
+        if snapshots.sender.offer(peer, index):
+            return True
+        if core.applied < index or snapshots.rests:
+            return False
+        snapshots.request()
+        return True

@@ -1,0 +1,91 @@
+"""A simulated group without faults, driven step by step by tests of state repair and digests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from chaos.sim.clients import resp
+from chaos.sim.profiles import Profile
+from chaos.sim.scene import Scene
+from chaos.sim.world import pinned
+from raftkv.machine.batch import PLAIN, Group, encode_group
+
+
+class Cluster(Scene):
+    """Remembers the acknowledged writes, so that it can check them on every member."""
+
+    def __init__(self, seed, nodes, **profile):
+        super().__init__(seed, Profile("repair", "no fault by chance", **profile), nodes)
+        self.acknowledged = {}
+        self._written = 0
+        for member in self.members.values():
+            member.start()
+        self.until(self.leader)
+
+    def run(self, seconds):
+        self.scheduler.run_until(self.scheduler.now + seconds)
+
+    def until(self, condition, seconds=20.0, step=0.005):
+        deadline = self.scheduler.now + seconds
+        while not condition():
+            assert self.scheduler.now < deadline, "\n".join(self.trace.lines(30))
+            self.run(step)
+
+    def followers(self):
+        return [one for one in self.members.values() if one is not self.leader()]
+
+    def submit(self):
+        """Propose one SET of a new key; the returned list gets its error, or None."""
+        self._written += 1
+        key, value, outcome = b"key:%d" % self._written, b"value:%d" % self._written, []
+
+        def done(_result, error):
+            if error is None:
+                self.acknowledged[key] = value
+            outcome.append(error)
+
+        self.until(self.leader)
+        self.leader().propose(encode_group(Group(PLAIN, 0, 1, resp(b"SET", key, value))), done)
+        return outcome
+
+    def write(self, count):
+        for _ in range(count):
+            outcome = self.submit()
+            self.until(outcome.__len__)
+
+    def settle(self):
+        """Wait until every member that is up has applied the leader's whole log."""
+
+        def settled():
+            leader = self.leader()
+            cores = [one.replica.core for one in self.members.values() if one.up]
+            return leader and all(one.applied == leader.log.last_index and not one.apply_paused for one in cores)
+
+        self.until(settled)
+
+    def corrupt(self, member, key=b"key:1", value=b"wrong"):
+        """Change a value behind the back of the log and of the digest cache, as bad memory would."""
+        database = member.machine.keyspace.databases[0]
+        next(bucket for bucket in map(database.bucket, database.used_slots()) if key in bucket)[key] = value
+
+    def get(self, member, key=b"key:1"):
+        return member.look([b"GET", key], member.machine.stamp_ms)
+
+    def check(self):
+        """Every member that is up has every acknowledged write, and all have the same digest."""
+        self.settle()
+        members = [one for one in self.members.values() if one.up]
+        for member in members:
+            assert {key: self.get(member, key) for key in self.acknowledged} == self.acknowledged, member.id
+        assert len({one.machine.digest() for one in members}) == 1
+
+    def bounce(self, member, *, power=False):
+        self.crash(member, power=power)
+        member.start()
+
+
+@contextmanager
+def cluster(seed=1, nodes=3, **profile) -> Iterator[Cluster]:
+    with pinned(chunk_bytes=128):
+        yield Cluster(seed, nodes, **profile)
