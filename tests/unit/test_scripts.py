@@ -16,7 +16,7 @@ from raftkv.machine.batch import header, plain
 from raftkv.machine.events import Events
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_command
-from raftkv.scripting import engine
+from raftkv.scripting.v3 import engine
 from raftkv.server.commands.connection import REDIS_VERSION
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.library import PASSING_MAX

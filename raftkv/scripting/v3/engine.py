@@ -24,17 +24,12 @@ from lupa.lua51 import LuaError, LuaRuntime
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK as DONE
 from raftkv.protocol.replies import Reply
-from raftkv.scripting.source import BYTECODE, NAMELESS, counted, without_tail_calls
-from raftkv.scripting.values import ENDED, ERROR, LONG_BYTES, OK, ROW, error_text, failure, into, out_of, whole
-
-Call = Callable[[list[bytes]], Reply]
-"""Runs a command of a script; its error is its reply."""
-Log = Callable[[int, bytes], None]
+from raftkv.scripting.program import Call, Log, May, Program
+from raftkv.scripting.v3.source import BYTECODE, NAMELESS, counted, without_tail_calls
+from raftkv.scripting.v3.values import ENDED, ERROR, LONG_BYTES, OK, ROW, error_text, failure, into, out_of, whole
 
 WORDS_MAX: Final = 200
 """More keys and arguments go as tables, and not on the stack."""
-SEED: Final = b"\0SEED"
-"""A command that answers a number, from which `math.random` goes on."""
 COMPILED_MAX: Final = 1000
 """Functions that a state keeps; all are compiled anew when there are more."""
 TIDY_RUNS: Final = 64
@@ -62,16 +57,6 @@ _DONE: Final = (b"OK", OK)
 _DONE_AT_THE_END: Final = (OK, b"OK")
 _OWN: Final = frozenset({b"\0known", b"\0resp", b"\0log"})
 """What is no command, but of `redis`."""
-
-
-class Program(NamedTuple):
-    """What is run: a script, or a function of a library."""
-
-    digest: bytes
-    """Names it in errors: SHA-1 of a script, name of a function."""
-    code: bytes
-    """Without its first line, if that was of the ``#!`` kind."""
-    function: bytes | None = None
 
 
 @cache
@@ -102,6 +87,8 @@ class _State:
             unpack_returned_tuples=True,
             attribute_filter=_hidden,
         )
+        self.disarm = self.lua.eval(b"debug.sethook")
+        """Removes the step hook. A run leaves it armed, and it would stop whatever Lua code came next."""
         core = self.lua.execute(_text("core"), call, take, _patched, _sha1, *LIMITS, alone, name=b"=prelude")
         for part in _PARTS:
             self.lua.execute(_text(part), core, name=b"=prelude")
@@ -114,7 +101,12 @@ class _State:
 
     def made(self, program: Program, code: bytes) -> Any:
         """The function that ``code`` is. Raises CommandError when it does not compile."""
-        made = self.compile(code, b"@user_script" if program.function is None else b"@user_function")
+        try:
+            made = self.compile(code, b"@user_script" if program.function is None else b"@user_function")
+        except MemoryError:
+            raise
+        except LuaError:
+            raise CommandError("the script is too large for this cluster version") from None
         if isinstance(made, tuple):
             raise CommandError(made[1].decode("utf-8", "surrogateescape"))
         return made
@@ -133,7 +125,7 @@ class _State:
 class Engine:
     """Of one state machine."""
 
-    def __init__(self, call: Call, may: Callable[[list[bytes]], int | None], log: Log) -> None:
+    def __init__(self, call: Call, may: May, log: Log) -> None:
         """``may`` tells whether a command is allowed (None: there is none); ``log`` gets what scripts say, by Redis' levels."""
         self._call = call
         self._may = may
@@ -178,13 +170,19 @@ class Engine:
             return b"ERR Please specify at least one argument for this redis lib call", ERROR
         if words[0] not in _OWN:
             return into(self._again.popleft(), self._resp, self._table)
+        try:
+            return self._own(words)
+        except (ValueError, IndexError, OverflowError):  # a script can pass these names to redis.call, with anything
+            return b"ERR Unknown Redis command called from script", ERROR
+
+    def _own(self, words: Sequence[bytes]) -> Any:
         if words[0] == b"\0known":
             allowed = self._may(list(words[1:]))
             return False if allowed is None else None if allowed else 1  # no such command, not refused, refused
         if words[0] == b"\0resp":
             self._resp = int(words[1])
         elif not (self._again or self._again_silently):
-            self._log(int(words[1]), words[2])
+            self._log(int(float(words[1])), words[2])
         return 1
 
     def _table(self, content: Any) -> Any:
@@ -241,8 +239,10 @@ class Engine:
                 return state.call_long(made, program.function, *tables)
             return state.call(made, program.function, count, *words)
         except LuaError as error:
+            self._taken.clear()
             return ERROR, b"ERR " + str(error).encode("utf-8", "surrogateescape"), None, None
         finally:
+            state.disarm()
             if self._fault is not None:
                 fault, self._fault = self._fault, None
                 raise fault

@@ -118,13 +118,22 @@ def out_of(row: Iterator[Any]) -> Reply:
         return bool(count & 1) if count & 2 else 1
     if kind == _VERBATIM:
         text, name = next(row), next(row)
+        if type(text) is not bytes or type(name) is not bytes:
+            return CommandError("the script ran, but the fields of its verbatim_string reply are not strings")
         return Verbatim(text, name.decode("latin-1")[:3])
     text = next(row)
     if kind == _STATUS:
         return text.decode("utf-8", "surrogateescape")
     if kind == _FAILURE:
         return failure(text)
-    return float(text) if kind == _DOUBLE else BigNumber(text)
+    return _double(text) if kind == _DOUBLE else BigNumber(text)
+
+
+def _double(text: bytes | float) -> Reply:
+    try:
+        return float(text)
+    except ValueError:
+        return CommandError("the script ran, but its double reply is not a number")
 
 
 def _key(reply: Reply) -> Reply:

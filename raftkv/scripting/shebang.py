@@ -1,0 +1,76 @@
+"""The ``#!`` line of a script or a function library."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from raftkv.errors import CommandError
+
+
+class Head(NamedTuple):
+    """What a script says in its first line, if that begins with ``#!``."""
+
+    engine: bytes
+    name: bytes | None
+    flags: frozenset[bytes] | None
+    """None without a first line of this kind: then nothing is declared, as before Redis 7."""
+    body: bytes
+    """The text without that line, whose place stays empty: lines keep their numbers."""
+
+
+FLAGS: Final = frozenset({b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"})
+
+
+def head_of_script(code: bytes) -> Head:
+    """Of the text of EVAL. Raises CommandError."""
+    if not code.startswith(b"#!"):
+        return Head(b"lua", None, None, code)
+    line, separator, rest = code.partition(b"\n")
+    if not separator:
+        raise CommandError("Invalid script shebang")
+    engine, *words = line.split() or [b""]
+    if engine != b"#!lua":
+        raise CommandError(f"Unexpected engine in script shebang: {_text(engine)}")
+    flags: set[bytes] = set()
+    for word in words:
+        if not word.startswith(b"flags="):
+            raise CommandError(f"Unknown lua shebang option: {_text(word)}")
+        for flag in word[6:].split(b","):
+            if flag and flag not in FLAGS:
+                raise CommandError(f"Unexpected flag in script shebang: {_text(flag)}")
+            flags.add(flag)
+    return Head(b"lua", None, frozenset(flags - {b""}), b"\n" + rest)
+
+
+_NAME: Final = re.compile(rb"[A-Za-z0-9_]+\Z")
+
+
+def head_of_library(code: bytes) -> Head:
+    """Of the text of FUNCTION LOAD. Raises CommandError."""
+    if not code.startswith(b"#!"):
+        raise CommandError("Missing library metadata")
+    line, separator, rest = code.partition(b"\n")
+    if not separator:
+        raise CommandError("Invalid library metadata")
+    engine, *words = line[2:].split() or [b""]
+    name = None
+    for word in words:
+        if not word.lower().startswith(b"name="):
+            raise CommandError(f"Invalid metadata value given: {_text(word)}")
+        if name is not None:
+            raise CommandError("Invalid metadata value, name argument was given multiple times")
+        name = word[5:]
+    if name is None:
+        raise CommandError("Library name was not given")
+    if not _NAME.match(name):
+        raise CommandError(
+            "Library names can only contain letters, numbers, or underscores(_) and must be at least one character long"
+        )
+    if engine.lower() != b"lua":
+        raise CommandError(f"Engine '{_text(engine)}' not found")
+    return Head(engine, name, None, b"\n" + rest)
+
+
+def _text(word: bytes) -> str:
+    return word[:100].decode("utf-8", "backslashreplace")
