@@ -13,7 +13,8 @@ from raftkv.protocol.replies import Reply
 from raftkv.store import payloads, rdb
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.stream import Stream
-from raftkv.store.stream_files import with_key
+from raftkv.store.stream_files import with_key, within_limits
+from raftkv.versions import V4
 
 _FREQ_MAX: Final = 255
 
@@ -57,8 +58,8 @@ def _stream(ctx: Context, steps: payloads.StreamSteps) -> Stream:
     aside.now_ms = ctx.now_ms
     try:
         for words in steps:
-            argv = with_key(words, key)
-            lookup(argv).function(Context(aside, 0, ctx.index), argv)
+            argv = with_key(within_limits(words) if ctx.version >= V4 else words, key)
+            lookup(argv).function(Context(aside, 0, ctx.index, version=ctx.version), argv)
     except CommandError as error:
         raise CommandError("Bad data format") from error
     found = aside.databases[0].raw(key)

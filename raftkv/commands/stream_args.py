@@ -9,11 +9,12 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.commands.args import parse_int, shown, syntax_error
+from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, shown, syntax_error
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError
 from raftkv.store.consumers import Group
 from raftkv.store.stream import ID_MAX, ID_MIN, Id, Stream, id_after, id_before, id_of
+from raftkv.versions import V4
 
 _U64_MAX: Final = 2**64 - 1
 _ID_TEXT_BYTES_MAX: Final = 127
@@ -158,6 +159,11 @@ def check_trim(trim: Trim, *, adds: bool) -> None:
 
 
 # ------------------------------------------------------------------ groups
+def counter_reply(ctx: Context, count: int) -> int:
+    """A stream counter for a reply. Counters can grow past the signed 64 bits that clients can parse."""
+    return max(INT64_MIN, min(count, INT64_MAX)) if ctx.version >= V4 else count
+
+
 def text_of(word: bytes) -> str:
     """A name in an error text, as C shows it."""
     return word.partition(b"\0")[0].decode("utf-8", "replace")

@@ -12,7 +12,15 @@ from typing import Final
 
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.stream_args import group_at, parse_end, parse_id, parse_start, subcommand_error, text_of
+from raftkv.commands.stream_args import (
+    counter_reply,
+    group_at,
+    parse_end,
+    parse_id,
+    parse_start,
+    subcommand_error,
+    text_of,
+)
 from raftkv.commands.streams import made
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
@@ -215,7 +223,7 @@ def xpending(ctx: Context, argv: Argv) -> Reply:
             break
         idle = _idle_ms(ctx, one)
         if idle >= idle_ms:
-            found.append([id_text(one.entry_id), one.consumer.name, idle, one.times])
+            found.append([id_text(one.entry_id), one.consumer.name, idle, counter_reply(ctx, one.times)])
     return found
 
 

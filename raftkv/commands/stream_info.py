@@ -10,7 +10,7 @@ from typing import Final
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.stream_args import subcommand_error, text_of
+from raftkv.commands.stream_args import counter_reply, subcommand_error, text_of
 from raftkv.commands.streams import shown_entries
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
@@ -28,18 +28,18 @@ def _stream(ctx: Context, argv: Argv) -> Stream:
     return found
 
 
-def _lag(stream: Stream, group: Group) -> int | None:
+def _lag(ctx: Context, stream: Stream, group: Group) -> int | None:
     """How many entries the group has not read yet; None where deleted ones make that unknown."""
     if not stream.added:
         return 0
     read = group.read
     if read == UNKNOWN or stream.has_deleted_from(group.last_id):
         read = stream.position_of(group.last_id)
-    return None if read == UNKNOWN else stream.added - read
+    return None if read == UNKNOWN else counter_reply(ctx, stream.added - read)
 
 
-def _read(group: Group) -> int | None:
-    return None if group.read == UNKNOWN else group.read
+def _read(ctx: Context, group: Group) -> int | None:
+    return None if group.read == UNKNOWN else counter_reply(ctx, group.read)
 
 
 @command(
@@ -63,12 +63,12 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
         b"radix-tree-nodes": _tree_nodes([block.first for block in stream.blocks], 0),
         b"last-generated-id": id_text(stream.last_id),
         b"max-deleted-entry-id": id_text(stream.deleted_id),
-        b"entries-added": stream.added,
+        b"entries-added": counter_reply(ctx, stream.added),
         b"recorded-first-entry-id": id_text(stream.first_entry_id),
     }
     if options:
         most = count or None
-        groups: list[Reply] = [_full_group(stream, name, most) for name in sorted(stream.groups)]
+        groups: list[Reply] = [_full_group(ctx, stream, name, most) for name in sorted(stream.groups)]
         return facts | {b"entries": shown_entries(stream.between(ID_MIN, ID_MAX, most)), b"groups": groups}
     edges = [shown_entries(stream.between(ID_MIN, ID_MAX, 1, reverse=reverse)) for reverse in (False, True)]
     first, last = (found[0] if found else None for found in edges)
@@ -88,16 +88,16 @@ def _tree_nodes(ids: list[bytes], at: int) -> int:
     return nodes
 
 
-def _full_group(stream: Stream, name: bytes, most: int | None) -> Reply:
+def _full_group(ctx: Context, stream: Stream, name: bytes, most: int | None) -> Reply:
     group = stream.groups[name]
     return {
         b"name": name,
         b"last-delivered-id": id_text(group.last_id),
-        b"entries-read": _read(group),
-        b"lag": _lag(stream, group),
+        b"entries-read": _read(ctx, group),
+        b"lag": _lag(ctx, stream, group),
         b"pel-count": len(group),
         b"pending": [
-            [id_text(one.entry_id), one.consumer.name, one.delivered_ms, one.times]
+            [id_text(one.entry_id), one.consumer.name, one.delivered_ms, counter_reply(ctx, one.times)]
             for one in islice(group.pending(), most)
         ],
         b"consumers": [
@@ -106,7 +106,7 @@ def _full_group(stream: Stream, name: bytes, most: int | None) -> Reply:
                 b"seen-time": consumer.seen_ms,
                 b"pel-count": len(consumer.pending),
                 b"pending": [
-                    [id_text(one.entry_id), one.delivered_ms, one.times]
+                    [id_text(one.entry_id), one.delivered_ms, counter_reply(ctx, one.times)]
                     for one in islice(group.pending(consumer=consumer), most)
                 ],
             }
@@ -127,8 +127,8 @@ def xinfo_groups(ctx: Context, argv: Argv) -> Reply:
             b"consumers": len(group.consumers),
             b"pending": len(group),
             b"last-delivered-id": id_text(group.last_id),
-            b"entries-read": _read(group),
-            b"lag": _lag(stream, group),
+            b"entries-read": _read(ctx, group),
+            b"lag": _lag(ctx, stream, group),
         }
         for name, group in sorted(stream.groups.items())
     ]

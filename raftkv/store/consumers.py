@@ -12,8 +12,11 @@ from raftkv.store.parts import damaged, pack_parts, unpack_parts
 _PENDING: Final = Struct(">QQI")
 """Behind the id of a pending entry: when it was delivered, how often, the number of the consumer."""
 _PENDING_BYTES: Final = ID_BYTES + _PENDING.size
-_GROUP: Final = Struct(">16sq")
-"""The last id that was delivered, and how many entries were read."""
+_GROUP: Final = Struct(">16sQ")
+"""The last id that was delivered, and how many entries were read. Commands set that count to at most 2**63 - 1 and
+reads add to it, so it needs all 64 bits; UNKNOWN is stored as 2**64 - 1."""
+_U64: Final = 1 << 64
+_CONSUMER_NUMBERS: Final = 1 << 32
 _CONSUMER: Final = Struct(">IQ")
 """Its number, and when it was seen."""
 _GROUP_BYTES: Final = 700
@@ -67,9 +70,16 @@ class Group:
         """The consumer of that name, which is seen now; made if there is none."""
         found = self.consumers.get(name)
         if found is None:
-            return self._add(Consumer(name, next(reversed(self._by_number), -1) + 1, now_ms))
+            return self._add(Consumer(name, self._free_number(), now_ms))
         found.seen_ms = now_ms
         return found
+
+    def _free_number(self) -> int:
+        """The number after the newest consumer's. It wraps around, because rows store it in 32 bits."""
+        number = (next(reversed(self._by_number), -1) + 1) % _CONSUMER_NUMBERS
+        while number in self._by_number:
+            number = (number + 1) % _CONSUMER_NUMBERS
+        return number
 
     def _add(self, consumer: Consumer) -> Consumer:
         self.consumers[consumer.name] = self._by_number[consumer.number] = consumer
@@ -144,7 +154,7 @@ class Group:
     # ------------------------------------------------------------ snapshots
     def pack(self) -> bytes:
         """All of it."""
-        parts = [_GROUP.pack(self.last_id, self.read), self._pending.packed()]
+        parts = [_GROUP.pack(self.last_id, self.read % _U64), self._pending.packed()]
         for one in self.consumers.values():
             parts += (one.name, _CONSUMER.pack(one.number, one.seen_ms), one.pending.packed())
         return pack_parts(parts)
@@ -154,7 +164,7 @@ class Group:
         """Raises InvariantError or struct.error when it is damaged."""
         (head, pending, *rest), _ = unpack_parts(raw)
         last_id, read = _GROUP.unpack(head)
-        made = cls(last_id, read, pending)
+        made = cls(last_id, UNKNOWN if read == UNKNOWN % _U64 else read, pending)
         for name, numbers, ids in zip(rest[::3], rest[1::3], rest[2::3], strict=True):
             number, seen_ms = _CONSUMER.unpack(numbers)
             made._add(Consumer(name, number, seen_ms, ids))

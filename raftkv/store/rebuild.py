@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from raftkv.documents.document import TYPE_NAME
 from raftkv.documents.indexes import definitions_of
 from raftkv.store.keyspace import Database, type_name
-from raftkv.store.stream_files import remade, with_key
+from raftkv.store.stream_files import remade, with_key, within_limits
 
 PIECE_ELEMENTS_MAX: Final = 512
 PIECE_BYTES_MAX: Final = 1 << 20
@@ -49,7 +49,7 @@ def commands(piece: Piece) -> Iterator[list[bytes]]:
     if piece.first:
         yield [b"DEL", key]
     if piece.kind == "stream":
-        yield from [with_key(words, key) for words in elements]
+        yield from [with_key(within_limits(words), key) for words in elements]
     elif piece.kind == TYPE_NAME:
         yield [b"JSON.SET", key, b"$", elements[0]]
     elif elements:

@@ -128,7 +128,7 @@ class Block(NamedTuple):
         """Flags, the difference to the first id, the words, and how many elements all that is."""
         (ms, sequence), (first_ms, first_sequence) = _ID.unpack(entry_id), _ID.unpack(self.first)
         count = len(words) // 2
-        numbers = [0, ms - first_ms, _signed(sequence - first_sequence), 2 * count + 4 if own else count + 3]
+        numbers = [0, _signed(ms - first_ms), _signed(sequence - first_sequence), 2 * count + 4 if own else count + 3]
         if own:
             numbers.append(count)
         return sum(map(listpack.integer_bytes, numbers)) + sum(

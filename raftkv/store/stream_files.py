@@ -23,12 +23,26 @@ NOBODY: Final = b""
 PRODUCERS: Final = "ids of idempotent producers"
 _U64: Final = 1 << 64
 _ID_BYTES: Final = 16
+_COUNTER_MAX: Final = (1 << 63) - 1
+_COUNTER_POSITIONS: Final = {b"XSETID": 3, b"XGROUP": 5, b"XCLAIM": 8}
+"""Where the value of ENTRIESADDED, ENTRIESREAD and RETRYCOUNT is in the commands that this module writes."""
 
 
 def with_key(words: Words, key: bytes) -> list[bytes]:
     """The whole command."""
     at = 2 if words[0] == b"XGROUP" else 1
     return [*words[:at], key, *words[at:]]
+
+
+def within_limits(words: Words) -> Words:
+    """The command with its counters lowered to what a command may set.
+
+    A stream's counters keep growing after a command has set them to the maximum.
+    """
+    at = _COUNTER_POSITIONS.get(words[0])
+    if at is None or len(words) <= at or int(words[at]) <= _COUNTER_MAX:
+        return words
+    return (*words[:at], b"%d" % _COUNTER_MAX, *words[at + 1 :])
 
 
 def remade(stream: Stream) -> Iterator[Words]:
