@@ -3,6 +3,9 @@
 A cluster version fixes what a log entry means: which commands exist and what each one does. Every entry carries the
 version that it was proposed under, so an old log replays to the state that was acknowledged when it was written.
 Code whose behaviour changed between versions branches on ``Context.version``.
+
+The version of a cluster is the highest one among its applied entries (``StateMachine.cluster_version``). It never goes
+down. :mod:`raftkv.server.writes.cluster_version` decides when it rises.
 """
 
 from typing import Final

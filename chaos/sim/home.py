@@ -16,6 +16,7 @@ from raftkv.replicator import Applied
 from raftkv.server.pubsub import CHANNELS_MARK, Others, PubSub
 from raftkv.server.waits import Standing, Teller, Waiters
 from raftkv.server.writes import tick_group
+from raftkv.versions import V3
 
 FORWARD_S: Final = 0.001
 """From a node to its leader, and back."""
@@ -72,7 +73,7 @@ class Home:
         else:
             self.teller.on_message(data)
 
-    def speaks(self, peer: str, _what: str) -> bool:
+    def supports(self, peer: str, _version: int) -> bool:
         return peer in self._inbound and self._network.links[self._member.id, peer].up
 
     def send_application(self, peer: str, data: bytes) -> bool:
@@ -82,7 +83,7 @@ class Home:
         """A connection to a node, or from it, came or went."""
         self.pubsub.others.on_link(peer, up)
         if up:
-            if self._network.links[peer, self._member.id].up and self.speaks(peer, ""):
+            if self._network.links[peer, self._member.id].up and self.supports(peer, V3):
                 home = _home_of(self._member.others[peer])
                 self._member.met[home] = self._life
                 self.teller.met(home)

@@ -65,7 +65,7 @@ class _Caller:
 
 
 @command(
-    "RAFT.AS", arity=-6, flags="logged admin noscript skip_monitor", group="raft", since="raftkv 0.1.0",
+    "RAFT.AS", arity=-6, flags="logged admin noscript skip_monitor", group="raft", since="raftkv 0.1.0", version=3,
     syntax="rules caller command arg [arg ...]", complexity="Depends on the script",
     summary="Run EVAL, FCALL or one of their relatives under ACL rules, one selector a line. A node does this to the scripts of "
     "users with limits.",

@@ -150,7 +150,7 @@ def _run(bits: _Bits, step: _Step) -> Reply:
 
 
 @command(
-    "BITFIELD", arity=-2, flags="write denyoom", keys=(1, 1, 1), group="bitmap", since="3.2.0",
+    "BITFIELD", arity=-2, flags="write denyoom", keys=(1, 1, 1), group="bitmap", since="3.2.0", version=2,
     syntax="key [GET encoding offset | [OVERFLOW (WRAP | SAT | FAIL)] "
     "(SET encoding offset value | INCRBY encoding offset increment) ...]",
     complexity="O(1) for each sub-command",
@@ -170,7 +170,7 @@ def bitfield(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "BITFIELD_RO", arity=-2, flags="readonly fast", keys=(1, 1, 1), group="bitmap", since="6.0.0",
+    "BITFIELD_RO", arity=-2, flags="readonly fast", keys=(1, 1, 1), group="bitmap", since="6.0.0", version=2,
     syntax="key [GET encoding offset [GET encoding offset ...]]", complexity="O(1) for each sub-command",
     summary="BITFIELD for GET alone.",
 )  # fmt: skip

@@ -36,7 +36,7 @@ def parse_offset(raw: bytes, width: int = 0) -> int:
 
 # ------------------------------------------------------------------ one bit
 @command(
-    "SETBIT", arity=4, flags="write denyoom", keys=(1, 1, 1), group="bitmap", since="2.2.0", syntax="key offset value",
+    "SETBIT", arity=4, flags="write denyoom", keys=(1, 1, 1), group="bitmap", since="2.2.0", version=2, syntax="key offset value",
     summary="Set or clear a bit of a string, which grows as far as needed; what the bit was before.",
 )  # fmt: skip
 def setbit(ctx: Context, argv: Argv) -> Reply:
@@ -52,7 +52,7 @@ def setbit(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "GETBIT", arity=3, flags="readonly fast", keys=(1, 1, 1), group="bitmap", since="2.2.0", syntax="key offset",
+    "GETBIT", arity=3, flags="readonly fast", keys=(1, 1, 1), group="bitmap", since="2.2.0", version=2, syntax="key offset",
     summary="A bit of a string; 0 beyond its end.",
 )  # fmt: skip
 def getbit(ctx: Context, argv: Argv) -> Reply:
@@ -85,7 +85,7 @@ def _ones(value: bytes, first: int, last: int) -> int:
 
 
 @command(
-    "BITCOUNT", arity=-2, flags="readonly", keys=(1, 1, 1), group="bitmap", since="2.6.0",
+    "BITCOUNT", arity=-2, flags="readonly", keys=(1, 1, 1), group="bitmap", since="2.6.0", version=2,
     syntax="key [start end [BYTE | BIT]]", complexity="O(N) for N bytes",
     summary="How many bits of a string are set, in a range of bytes or bits if one is given.",
 )  # fmt: skip
@@ -126,7 +126,7 @@ def _first_equal(value: bytes, bit: int, first: int, last: int) -> int:
 
 
 @command(
-    "BITPOS", arity=-3, flags="readonly", keys=(1, 1, 1), group="bitmap", since="2.8.7",
+    "BITPOS", arity=-3, flags="readonly", keys=(1, 1, 1), group="bitmap", since="2.8.7", version=2,
     syntax="key bit [start [end [BYTE | BIT]]]", complexity="O(N) for N bytes",
     summary="Where the first bit is that is set, or clear; -1 if there is none. Without an end, zeros follow the string.",
 )  # fmt: skip
@@ -174,7 +174,7 @@ def _joined(values: list[bytes], join: Callable[[int, int], int]) -> bytes:
 
 
 @command(
-    "BITOP", arity=-4, flags="write denyoom", keys=(2, -1, 1), group="bitmap", since="2.6.0",
+    "BITOP", arity=-4, flags="write denyoom", keys=(2, -1, 1), group="bitmap", since="2.6.0", version=2,
     syntax="(AND | OR | XOR | NOT) destkey key [key ...]", complexity="O(N) for N bytes in all strings together",
     summary="Store what comes of strings bit by bit, in place of what the destination held; its length in bytes.",
 )  # fmt: skip

@@ -69,7 +69,7 @@ def _popped_back(push: bytes) -> Callable[[Argv, Any], list[Argv]]:
 
 
 @command(
-    "BLPOP", arity=-3, flags="write noscript blocking", keys=(1, -2, 1), group="list", since="2.0.0",
+    "BLPOP", arity=-3, flags="write noscript blocking", keys=(1, -2, 1), group="list", since="2.0.0", version=2,
     summary="Take the head of the first of several lists; wait for one, timeout seconds at most, if all are empty.",
     syntax="key [key ...] timeout", complexity="O(N) for N keys",
     blocking=Blocking(_last, "list", _all_keys, _one_key, _popped_back(b"LPUSH")),
@@ -79,7 +79,7 @@ def blpop(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "BRPOP", arity=-3, flags="write noscript blocking", keys=(1, -2, 1), group="list", since="2.0.0",
+    "BRPOP", arity=-3, flags="write noscript blocking", keys=(1, -2, 1), group="list", since="2.0.0", version=2,
     summary="BLPOP for the tail.", syntax="key [key ...] timeout", complexity="O(N) for N keys",
     blocking=Blocking(_last, "list", _all_keys, _one_key, _popped_back(b"RPUSH")),
 )  # fmt: skip
@@ -93,7 +93,7 @@ def _several_back(argv: Argv, reply: Any) -> list[Argv]:
 
 
 @command(
-    "BLMPOP", arity=-5, flags="write blocking movablekeys", group="list", since="7.0.0",
+    "BLMPOP", arity=-5, flags="write blocking movablekeys", group="list", since="7.0.0", version=2,
     key_finder=counted_keys_after_timeout,
     summary="LMPOP that waits, timeout seconds at most, if no key holds a list.",
     syntax="timeout numkeys key [key ...] <LEFT | RIGHT> [COUNT count]",
@@ -121,7 +121,7 @@ def _same(argv: Argv, _key: bytes) -> Argv:
 
 
 @command(
-    "BLMOVE", arity=6, flags="write denyoom noscript blocking", keys=(1, 2, 1), group="list", since="6.2.0",
+    "BLMOVE", arity=6, flags="write denyoom noscript blocking", keys=(1, 2, 1), group="list", since="6.2.0", version=2,
     summary="LMOVE that waits, timeout seconds at most, if there is no source.",
     syntax="source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout",
     blocking=Blocking(
@@ -136,7 +136,7 @@ def blmove(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "BRPOPLPUSH", arity=4, flags="write denyoom noscript blocking", keys=(1, 2, 1), group="list", since="2.2.0",
+    "BRPOPLPUSH", arity=4, flags="write denyoom noscript blocking", keys=(1, 2, 1), group="list", since="2.2.0", version=2,
     summary="BLMOVE from the tail (RIGHT) to the head (LEFT).", syntax="source destination timeout",
     blocking=Blocking(
         _last, "list", _source, _same,
@@ -167,7 +167,7 @@ def _pop_scored(ctx: Context, argv: Argv, *, lowest: bool) -> Reply:
 
 
 @command(
-    "BZPOPMIN", arity=-3, flags="write noscript blocking fast", keys=(1, -2, 1), group="sorted-set", since="5.0.0",
+    "BZPOPMIN", arity=-3, flags="write noscript blocking fast", keys=(1, -2, 1), group="sorted-set", since="5.0.0", version=2,
     summary="Take the member with the lowest score of the first of several sorted sets; wait for one if there is none.",
     syntax="key [key ...] timeout", complexity="O(K + log N) for K keys and N members", blocking=_SCORED,
 )  # fmt: skip
@@ -176,7 +176,7 @@ def bzpopmin(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "BZPOPMAX", arity=-3, flags="write noscript blocking fast", keys=(1, -2, 1), group="sorted-set", since="5.0.0",
+    "BZPOPMAX", arity=-3, flags="write noscript blocking fast", keys=(1, -2, 1), group="sorted-set", since="5.0.0", version=2,
     summary="BZPOPMIN for the highest score.",
     syntax="key [key ...] timeout", complexity="O(K + log N) for K keys and N members", blocking=_SCORED,
 )  # fmt: skip
@@ -185,7 +185,7 @@ def bzpopmax(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "BZMPOP", arity=-5, flags="write blocking movablekeys", group="sorted-set", since="7.0.0",
+    "BZMPOP", arity=-5, flags="write blocking movablekeys", group="sorted-set", since="7.0.0", version=2,
     key_finder=counted_keys_after_timeout,
     summary="ZMPOP that waits, timeout seconds at most, if no key holds a sorted set.",
     syntax="timeout numkeys key [key ...] <MIN | MAX> [COUNT count]",

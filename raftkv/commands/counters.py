@@ -88,7 +88,7 @@ def _summed(name: bytes) -> None:
 
     @command(
         f"C{usual.name}", arity=usual.arity, flags=" ".join(usual.flags), keys=usual.keys, group="eventual",
-        since="raftkv 0.1.0", syntax=usual.syntax,
+        since="raftkv 0.1.0", version=2, syntax=usual.syntax,
         summary=f"{usual.name}, in eventual databases only: what all nodes have added is summed.",
     )  # fmt: skip
     def run(ctx: Context, argv: Argv) -> Reply:
@@ -102,7 +102,7 @@ for _name in (b"INCR", b"DECR", b"INCRBY"):
 
 
 @command(
-    "CGET", arity=2, flags="readonly fast", keys=(1, 1, 1), group="eventual", since="raftkv 0.1.0", syntax="key",
+    "CGET", arity=2, flags="readonly fast", keys=(1, 1, 1), group="eventual", since="raftkv 0.1.0", version=2, syntax="key",
     summary="The number at a key of an eventual database; 0 if there is none.",
 )  # fmt: skip
 def cget(ctx: Context, argv: Argv) -> Reply:

@@ -123,7 +123,7 @@ def _call(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
 
 
 @command(
-    "FCALL", arity=-3, flags=_WRITES, group="scripting", since="7.0.0", syntax=_SYNTAX, key_finder=keys_of_script,
+    "FCALL", arity=-3, flags=_WRITES, group="scripting", since="7.0.0", version=2, syntax=_SYNTAX, key_finder=keys_of_script,
     complexity="Depends on the function", summary="Run a function of a library, in one step.",
 )  # fmt: skip
 def fcall(ctx: Context, argv: Argv) -> Reply:
@@ -131,7 +131,7 @@ def fcall(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "FCALL_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", syntax=_SYNTAX, key_finder=keys_of_script,
+    "FCALL_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", version=2, syntax=_SYNTAX, key_finder=keys_of_script,
     complexity="Depends on the function", summary="Run a function that only reads, on any node and without the log.",
 )  # fmt: skip
 def fcall_ro(ctx: Context, argv: Argv) -> Reply:
@@ -140,7 +140,7 @@ def fcall_ro(ctx: Context, argv: Argv) -> Reply:
 
 # ------------------------------------------------------------------ libraries
 @command(
-    "FUNCTION LOAD", arity=-3, flags="write denyoom noscript", group="scripting", since="7.0.0",
+    "FUNCTION LOAD", arity=-3, flags="write denyoom noscript", group="scripting", since="7.0.0", version=2,
     syntax="[REPLACE] function-code", complexity="O(1)", summary="Keep a library of functions on all nodes; its name.",
 )  # fmt: skip
 def function_load(ctx: Context, argv: Argv) -> Reply:
@@ -159,7 +159,7 @@ def function_load(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION DELETE", arity=3, flags="write noscript", group="scripting", since="7.0.0", syntax="library-name",
+    "FUNCTION DELETE", arity=3, flags="write noscript", group="scripting", since="7.0.0", version=2, syntax="library-name",
     summary="Delete a library and its functions, on all nodes.",
 )  # fmt: skip
 def function_delete(ctx: Context, argv: Argv) -> Reply:
@@ -171,7 +171,7 @@ def function_delete(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION FLUSH", arity=-2, flags="write noscript", group="scripting", since="7.0.0", syntax="[ASYNC | SYNC]",
+    "FUNCTION FLUSH", arity=-2, flags="write noscript", group="scripting", since="7.0.0", version=2, syntax="[ASYNC | SYNC]",
     complexity="O(N) with N the number of functions", summary="Delete all libraries, on all nodes.",
 )  # fmt: skip
 def function_flush(ctx: Context, argv: Argv) -> Reply:
@@ -181,7 +181,7 @@ def function_flush(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION LIST", arity=-2, flags="noscript", group="scripting", since="7.0.0",
+    "FUNCTION LIST", arity=-2, flags="noscript", group="scripting", since="7.0.0", version=2,
     syntax="[LIBRARYNAME library-name-pattern] [WITHCODE]", complexity="O(N) with N the number of functions",
     summary="The libraries and their functions.",
 )  # fmt: skip
@@ -213,7 +213,7 @@ def function_list(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION STATS", arity=2, flags="noscript allow_busy", group="scripting", since="7.0.0",
+    "FUNCTION STATS", arity=2, flags="noscript allow_busy", group="scripting", since="7.0.0", version=2,
     summary="How many libraries and functions there are. None runs while anybody can ask.",
 )  # fmt: skip
 def function_stats(ctx: Context, _argv: Argv) -> Reply:
@@ -223,7 +223,7 @@ def function_stats(ctx: Context, _argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION KILL", arity=2, flags="noscript allow_busy", group="scripting", since="7.0.0",
+    "FUNCTION KILL", arity=2, flags="noscript allow_busy", group="scripting", since="7.0.0", version=2,
     summary="Nothing to kill: a function is stopped by itself after a number of steps, and others wait for it.",
 )  # fmt: skip
 def function_kill(_ctx: Context, _argv: Argv) -> Reply:
@@ -231,7 +231,7 @@ def function_kill(_ctx: Context, _argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION DUMP", arity=2, flags="noscript", group="scripting", since="7.0.0",
+    "FUNCTION DUMP", arity=2, flags="noscript", group="scripting", since="7.0.0", version=2,
     complexity="O(N) with N the number of functions", summary="All libraries, in the form that Redis restores.",
 )  # fmt: skip
 def function_dump(ctx: Context, _argv: Argv) -> Reply:
@@ -239,7 +239,7 @@ def function_dump(ctx: Context, _argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION RESTORE", arity=-3, flags="write denyoom noscript", group="scripting", since="7.0.0",
+    "FUNCTION RESTORE", arity=-3, flags="write denyoom noscript", group="scripting", since="7.0.0", version=2,
     syntax="serialized-value [FLUSH | APPEND | REPLACE]", complexity="O(N) with N the number of functions",
     summary="Load what FUNCTION DUMP answered, here or on a Redis.",
 )  # fmt: skip
@@ -264,7 +264,7 @@ def function_restore(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION HELP", arity=2, flags="loading stale", group="scripting", since="7.0.0",
+    "FUNCTION HELP", arity=2, flags="loading stale", group="scripting", since="7.0.0", version=2,
     summary="What the sub-commands of FUNCTION are.",
 )  # fmt: skip
 def function_help(_ctx: Context, _argv: Argv) -> Reply:

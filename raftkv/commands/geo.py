@@ -69,7 +69,7 @@ def _place_of(zset: ZSet, member: bytes) -> Place:
 
 # ------------------------------------------------------------------ members and their places
 @command(
-    "GEOADD", arity=-5, flags="write denyoom", keys=(1, 1, 1), group="geo", since="3.2.0",
+    "GEOADD", arity=-5, flags="write denyoom", keys=(1, 1, 1), group="geo", since="3.2.0", version=2,
     syntax="key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]", complexity="O(log N) for each member",
     summary="Put members at places; the key is a sorted set then. How many are new, with CH: or have moved.",
 )  # fmt: skip
@@ -86,7 +86,7 @@ def geoadd(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "GEOPOS", arity=-2, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.0", syntax="key [member [member ...]]",
+    "GEOPOS", arity=-2, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.0", version=2, syntax="key [member [member ...]]",
     complexity="O(N) for N members", summary="Longitude and latitude of each member.",
 )  # fmt: skip
 def geopos(ctx: Context, argv: Argv) -> Reply:
@@ -96,7 +96,7 @@ def geopos(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "GEODIST", arity=-4, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.0",
+    "GEODIST", arity=-4, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.0", version=2,
     syntax="key member1 member2 [M | KM | FT | MI]", summary="How far two members are from each other, on a sphere.",
 )  # fmt: skip
 def geodist(ctx: Context, argv: Argv) -> Reply:
@@ -115,7 +115,7 @@ def _distance(distance: float) -> bytes:
 
 
 @command(
-    "GEOHASH", arity=-2, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.0", syntax="key [member [member ...]]",
+    "GEOHASH", arity=-2, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.0", version=2, syntax="key [member [member ...]]",
     complexity="O(N) for N members", summary="The geohash of each member: eleven letters that other programs know, too.",
 )  # fmt: skip
 def geohash_(ctx: Context, argv: Argv) -> Reply:
@@ -269,7 +269,7 @@ def _geosearch(ctx: Context, argv: Argv, source: int) -> Reply:
 
 
 @command(
-    "GEOSEARCH", arity=-7, flags="readonly", keys=(1, 1, 1), group="geo", since="6.2.0",
+    "GEOSEARCH", arity=-7, flags="readonly", keys=(1, 1, 1), group="geo", since="6.2.0", version=2,
     syntax=f"key {_SEARCH_AREA} {_ORDER} {_WITH}", complexity=_COMPLEXITY,
     summary="The members in a circle or a rectangle around a member or a place.",
 )  # fmt: skip
@@ -278,7 +278,7 @@ def geosearch(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "GEOSEARCHSTORE", arity=-8, flags="write denyoom", keys=(1, 2, 1), group="geo", since="6.2.0",
+    "GEOSEARCHSTORE", arity=-8, flags="write denyoom", keys=(1, 2, 1), group="geo", since="6.2.0", version=2,
     syntax=f"destination source {_SEARCH_AREA} {_ORDER} [STOREDIST]", complexity=_COMPLEXITY,
     summary="Store what GEOSEARCH finds, with its places or, with STOREDIST, its distances; how many that are.",
 )  # fmt: skip
@@ -325,14 +325,14 @@ def _declare(name: str, words: str, arity: int, *, by_member: bool, instead: str
     summary = f"As {instead}, which came later."
 
     @command(
-        name, arity=arity, flags="write denyoom", keys=(1, 1, 1), key_finder=keys_of_radius, group="geo", since="3.2.0",
+        name, arity=arity, flags="write denyoom", keys=(1, 1, 1), key_finder=keys_of_radius, group="geo", since="3.2.0", version=2,
         syntax=f"key {words} {_WITH} [COUNT count [ANY]] [ASC | DESC] {_STORE}", complexity=_COMPLEXITY, summary=summary,
     )  # fmt: skip
     def radius(ctx: Context, argv: Argv) -> Reply:
         return _georadius(ctx, argv, by_member=by_member, may_store=True)
 
     @command(
-        f"{name}_RO", arity=arity, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.10",
+        f"{name}_RO", arity=arity, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.10", version=2,
         syntax=f"key {words} {_WITH} [COUNT count [ANY]] [ASC | DESC]", complexity=_COMPLEXITY,
         summary=f"{name} without STORE, as a read.",
     )  # fmt: skip

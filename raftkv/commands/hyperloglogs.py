@@ -36,7 +36,7 @@ def _merged(ctx: Context, keys: list[bytes]) -> tuple[bytes, bool]:
 
 
 @command(
-    "PFADD", arity=-2, flags="write denyoom fast", keys=(1, 1, 1), group="hyperloglog", since="2.8.9",
+    "PFADD", arity=-2, flags="write denyoom fast", keys=(1, 1, 1), group="hyperloglog", since="2.8.9", version=2,
     syntax="key [element [element ...]]", complexity="O(N) for N elements",
     summary="Add elements to a HyperLogLog; 1 if its count may have changed, or it is new.",
 )  # fmt: skip
@@ -50,7 +50,7 @@ def pfadd(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "PFCOUNT", arity=-2, flags="readonly", keys=(1, -1, 1), group="hyperloglog", since="2.8.9", syntax="key [key ...]",
+    "PFCOUNT", arity=-2, flags="readonly", keys=(1, -1, 1), group="hyperloglog", since="2.8.9", version=2, syntax="key [key ...]",
     complexity="O(N) for N keys", summary="About how many different elements were added, to any of the keys.",
 )  # fmt: skip
 def pfcount(ctx: Context, argv: Argv) -> Reply:
@@ -61,7 +61,7 @@ def pfcount(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "PFMERGE", arity=-2, flags="write denyoom", keys=(1, -1, 1), group="hyperloglog", since="2.8.9",
+    "PFMERGE", arity=-2, flags="write denyoom", keys=(1, -1, 1), group="hyperloglog", since="2.8.9", version=2,
     syntax="destkey [sourcekey [sourcekey ...]]", complexity="O(N) for N keys",
     summary="Let a HyperLogLog count what was added to any of these keys, itself among them.",
 )  # fmt: skip
@@ -87,7 +87,7 @@ def _decode(value: bytes) -> bytes:
 
 
 @command(
-    "PFDEBUG", arity=3, flags="write denyoom admin", keys=(2, 2, 1), group="hyperloglog", since="2.8.9",
+    "PFDEBUG", arity=3, flags="write denyoom admin", keys=(2, 2, 1), group="hyperloglog", since="2.8.9", version=2,
     syntax="(DECODE | ENCODING | GETREG | TODENSE) key", complexity="O(1): there are 16384 registers",
     summary="Look inside a HyperLogLog: its form, its runs, its registers. GETREG and TODENSE make it dense.",
 )  # fmt: skip
@@ -111,7 +111,7 @@ def pfdebug(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "PFSELFTEST", arity=1, flags="admin", group="hyperloglog", since="2.8.9",
+    "PFSELFTEST", arity=1, flags="admin", group="hyperloglog", since="2.8.9", version=2,
     summary="Count elements whose number is known, in both forms; an error if the count is wrong.",
 )  # fmt: skip
 def pfselftest(_ctx: Context, _argv: Argv) -> Reply:

@@ -71,7 +71,7 @@ def _calculate(ctx: Context, argv: Argv, operation: Callable[[Any, Any], Any]) -
 
 
 @command(
-    "JSON.NUMINCRBY", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key path value",
+    "JSON.NUMINCRBY", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key path value",
     summary="Add to numbers; what they are then.",
 )  # fmt: skip
 def json_numincrby(ctx: Context, argv: Argv) -> Reply:
@@ -79,7 +79,7 @@ def json_numincrby(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.NUMMULTBY", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key path value",
+    "JSON.NUMMULTBY", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key path value",
     summary="Multiply numbers; what they are then.",
 )  # fmt: skip
 def json_nummultby(ctx: Context, argv: Argv) -> Reply:
@@ -87,7 +87,7 @@ def json_nummultby(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.STRAPPEND", arity=-3, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0",
+    "JSON.STRAPPEND", arity=-3, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
     syntax="key [path] value", complexity="O(N) for N bytes",
     summary="Append a JSON string, in its quotes, to strings; their lengths in bytes.",
 )  # fmt: skip
@@ -104,7 +104,7 @@ def json_strappend(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.TOGGLE", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    "JSON.TOGGLE", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
     summary="Turn true into false and false into true; what they are then.",
 )  # fmt: skip
 def json_toggle(ctx: Context, argv: Argv) -> Reply:
@@ -136,7 +136,7 @@ def _insert(ctx: Context, argv: Argv, index: int | None, texts: list[bytes]) -> 
 
 
 @command(
-    "JSON.ARRAPPEND", arity=-4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0",
+    "JSON.ARRAPPEND", arity=-4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
     syntax="key path value [value ...]", complexity="O(N) for N new values", summary="Append to arrays; their lengths.",
 )  # fmt: skip
 def json_arrappend(ctx: Context, argv: Argv) -> Reply:
@@ -144,7 +144,7 @@ def json_arrappend(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.ARRINSERT", arity=-5, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0",
+    "JSON.ARRINSERT", arity=-5, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
     syntax="key path index value [value ...]", complexity="O(N) for N elements",
     summary="Insert into arrays before a position; their lengths.",
 )  # fmt: skip
@@ -153,7 +153,7 @@ def json_arrinsert(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.ARRPOP", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path [index]]",
+    "JSON.ARRPOP", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path [index]]",
     complexity="O(N) for N elements behind it", summary="Take the last element of arrays, or that nearest to a position.",
 )  # fmt: skip
 def json_arrpop(ctx: Context, argv: Argv) -> Reply:
@@ -170,7 +170,7 @@ def json_arrpop(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.ARRTRIM", arity=5, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key path start stop",
+    "JSON.ARRTRIM", arity=5, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key path start stop",
     complexity="O(N) for N elements", summary="Keep only the elements from start to stop, both included; the lengths.",
 )  # fmt: skip
 def json_arrtrim(ctx: Context, argv: Argv) -> Reply:

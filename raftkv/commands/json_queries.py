@@ -22,7 +22,7 @@ def _collections(ctx: Context) -> Collections:
 
 
 @command(
-    "JSON.INDEX ADD", arity=-4, flags="write denyoom", group="json", since="raftkv 0.1.0",
+    "JSON.INDEX ADD", arity=-4, flags="write denyoom", group="json", since="raftkv 0.1.0", version=3,
     syntax="collection path [PREFIX prefix]", complexity="O(N log N) for N keys of the database",
     summary="Index a path in the documents whose keys begin with the collection's name and a colon, or with prefix; 1 if new.",
 )  # fmt: skip
@@ -38,7 +38,7 @@ def json_index_add(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.INDEX DEL", arity=-3, flags="write", group="json", since="raftkv 0.1.0", syntax="collection [path]",
+    "JSON.INDEX DEL", arity=-3, flags="write", group="json", since="raftkv 0.1.0", version=3, syntax="collection [path]",
     complexity="O(N) for N entries", summary="Remove one index of a collection, or all; how many. The documents stay.",
 )  # fmt: skip
 def json_index_del(ctx: Context, argv: Argv) -> Reply:
@@ -52,7 +52,7 @@ def json_index_del(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.INDEX LIST", arity=-2, flags="readonly", group="json", since="raftkv 0.1.0", syntax="[collection]",
+    "JSON.INDEX LIST", arity=-2, flags="readonly", group="json", since="raftkv 0.1.0", version=3, syntax="[collection]",
     complexity="O(N) for N indexes", summary="The indexes of the database or of a collection, and how large they are.",
 )  # fmt: skip
 def json_index_list(ctx: Context, argv: Argv) -> Reply:
@@ -69,7 +69,7 @@ def json_index_list(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.INDEX HELP", arity=2, flags="", group="json", since="raftkv 0.1.0",
+    "JSON.INDEX HELP", arity=2, flags="", group="json", since="raftkv 0.1.0", version=3,
     summary="What the sub-commands of JSON.INDEX are.",
 )  # fmt: skip
 def json_index_help(_ctx: Context, _argv: Argv) -> Reply:
@@ -114,7 +114,7 @@ def _parse_find(options: Argv) -> _Wishes:
 
 
 @command(
-    "JSON.FIND", arity=-3, flags="readonly", group="json", since="raftkv 0.1.0",
+    "JSON.FIND", arity=-3, flags="readonly", group="json", since="raftkv 0.1.0", version=3,
     syntax="collection query [LIMIT count] [AFTER last] [RETURN path | NOCONTENT | COUNT | EXPLAIN]",
     complexity="O(log N + M) for M entries of an index, else O(N) for N documents",
     summary="The keys and documents of a collection for which a condition holds, in the order of their keys.",

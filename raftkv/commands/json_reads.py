@@ -82,7 +82,7 @@ def _parse_get(argv: Argv) -> tuple[dict[str, bytes], list[bytes]]:
 
 
 @command(
-    "JSON.GET", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", complexity="O(N) for N values",
+    "JSON.GET", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, complexity="O(N) for N values",
     syntax="key [INDENT indent] [NEWLINE newline] [SPACE space] [path [path ...]]",
     summary="A document, or what paths find in it, as JSON text.",
 )  # fmt: skip
@@ -110,7 +110,7 @@ def json_get(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.MGET", arity=-3, flags="readonly", keys=(1, -2, 1), group="json", since="8.0.0", syntax="key [key ...] path",
+    "JSON.MGET", arity=-3, flags="readonly", keys=(1, -2, 1), group="json", since="8.0.0", version=3, syntax="key [key ...] path",
     complexity="O(N) for N values", summary="What a path finds in each of several documents; nil where there is none.",
 )  # fmt: skip
 def json_mget(ctx: Context, argv: Argv) -> Reply:
@@ -137,7 +137,7 @@ def _as_resp(value: Any, work: Work) -> Reply:
 
 
 @command(
-    "JSON.RESP", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    "JSON.RESP", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
     complexity="O(N) for N values", summary="Values as nested replies, in which [ begins an array and { an object.",
 )  # fmt: skip
 def json_resp(ctx: Context, argv: Argv) -> Reply:
@@ -148,7 +148,7 @@ def json_resp(ctx: Context, argv: Argv) -> Reply:
 
 # ------------------------------------------------------------------ about values
 @command(
-    "JSON.TYPE", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    "JSON.TYPE", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
     summary="The types of values: object, array, string, integer, number, boolean or null.",
 )  # fmt: skip
 def json_type(ctx: Context, argv: Argv) -> Reply:
@@ -167,7 +167,7 @@ def _without_key(path: Path) -> Reply:
 
 
 @command(
-    "JSON.STRLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    "JSON.STRLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
     complexity="O(N) for N bytes", summary="The lengths of strings, in bytes of UTF-8.",
 )  # fmt: skip
 def json_strlen(ctx: Context, argv: Argv) -> Reply:
@@ -180,7 +180,7 @@ def json_strlen(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.ARRLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    "JSON.ARRLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
     summary="The lengths of arrays.",
 )  # fmt: skip
 def json_arrlen(ctx: Context, argv: Argv) -> Reply:
@@ -192,7 +192,7 @@ def json_arrlen(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.OBJLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    "JSON.OBJLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
     summary="How many members objects have.",
 )  # fmt: skip
 def json_objlen(ctx: Context, argv: Argv) -> Reply:
@@ -207,7 +207,7 @@ def json_objlen(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.OBJKEYS", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    "JSON.OBJKEYS", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
     complexity="O(N) for N members", summary="The names in objects, in the order in which they came.",
 )  # fmt: skip
 def json_objkeys(ctx: Context, argv: Argv) -> Reply:
@@ -220,7 +220,7 @@ def json_objkeys(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.ARRINDEX", arity=-4, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0",
+    "JSON.ARRINDEX", arity=-4, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
     syntax="key path value [start [stop]]", complexity="O(N) for N elements",
     summary="Where a value first stands in arrays, or -1. stop is excluded; 0 is the end.",
 )  # fmt: skip
@@ -240,7 +240,7 @@ def json_arrindex(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.DEBUG MEMORY", arity=-3, flags="readonly", keys=(2, 2, 1), group="json", since="8.0.0", syntax="key [path]",
+    "JSON.DEBUG MEMORY", arity=-3, flags="readonly", keys=(2, 2, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
     complexity="O(1) for a document, O(N) for N values of a part",
     summary="About how many bytes a document takes, or its parts would as documents of their own.",
 )  # fmt: skip
@@ -257,7 +257,7 @@ def json_debug_memory(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.DEBUG HELP", arity=2, flags="readonly", group="json", since="8.0.0",
+    "JSON.DEBUG HELP", arity=2, flags="readonly", group="json", since="8.0.0", version=3,
     summary="What the sub-commands of JSON.DEBUG are.",
 )  # fmt: skip
 def json_debug_help(_ctx: Context, _argv: Argv) -> Reply:

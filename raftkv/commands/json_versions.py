@@ -1,8 +1,7 @@
-"""Documents behind commands that older nodes know: in scripts, and in what RESTORE is given.
+"""Whether scripts and RESTORE may use JSON documents in entries of versions 1 to 3.
 
-An older node would answer an error where the others store a document, and an old log must give the errors that it gave.
-So these work only where no older node gets: in an entry of version 3 (:mod:`raftkv.machine.vocabulary`), which commands
-get that show a sign of documents, and from the first such use on.
+From version 3 on they may. Release 412f4ba also allowed it in lower entries once a stored script had named a JSON command,
+because it chose each entry's version by looking at the commands. Its logs replay correctly only under the same rule.
 """
 
 from __future__ import annotations
@@ -10,11 +9,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from raftkv.commands.registry import TABLE, Argv, Context
-from raftkv.store.rdb_documents import MODULE
+from raftkv.commands.registry import TABLE, Context
+from raftkv.versions import V3
 
-CARRIERS: Final = frozenset(b"EVAL EVALSHA EVALSHA_RO EVAL_RO FCALL FCALL_RO FUNCTION RESTORE SCRIPT".split())
-_VERSION: Final = 3
 _NAME: Final = re.compile(rb"""json\.(?<![^'"\[]json\.)[a-z]*(?![^'"\]])""")
 """In quotes or by itself, unlike ``cjson.encode(``."""
 
@@ -25,20 +22,12 @@ def _names_a_command(text: bytes) -> bool:
     return b"json." in lower and any(name == b"json." or name in TABLE for name in _NAME.findall(lower))
 
 
-def shows_documents(argv: Argv) -> bool:
-    """Whether this is one of the :data:`CARRIERS`, and needs the newer version."""
-    name = argv[0].upper()
-    if name == b"RESTORE":
-        return len(argv) > 3 and argv[3].startswith(bytes([MODULE]))
-    return name in CARRIERS and _names_a_command(b"'".join(argv))
-
-
 def knows_documents(ctx: Context) -> bool:
-    """Whether every node that gets here does."""
-    return ctx.version >= _VERSION or ctx.keyspace.has_documents
+    """Whether the entry being applied may use documents."""
+    return ctx.version >= V3 or ctx.keyspace.has_documents
 
 
 def note_script(ctx: Context, text: bytes) -> None:
-    """A script is kept, and may be called by a name that shows nothing."""
-    if ctx.version >= _VERSION and _names_a_command(text):
+    """Record that a script stored by an entry of version 3 names a JSON command. No lower entry follows version 4."""
+    if ctx.version == V3 and _names_a_command(text):
         ctx.keyspace.has_documents = True

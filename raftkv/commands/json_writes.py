@@ -74,7 +74,7 @@ def _set(ctx: Context, setting: _Setting, work: Work, only: bytes = b"") -> bool
 
 
 @command(
-    "JSON.SET", arity=-4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0",
+    "JSON.SET", arity=-4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
     syntax="key path value [NX | XX]", complexity="O(N) for N values, old and new",
     summary="Store a document, replace values in it, or add a member to an object; nil if nothing was set.",
 )  # fmt: skip
@@ -112,7 +112,7 @@ def _rehearse(ctx: Context, settings: list[_Setting], work: Work) -> None:
 
 
 @command(
-    "JSON.MSET", arity=-4, flags="write denyoom", keys=(1, -1, 3), group="json", since="8.0.0",
+    "JSON.MSET", arity=-4, flags="write denyoom", keys=(1, -1, 3), group="json", since="8.0.0", version=3,
     syntax="key path value [key path value ...]", complexity="O(N) for N values, old and new",
     summary="Several JSON.SET in their order: all of them, or none.",
 )  # fmt: skip
@@ -147,7 +147,7 @@ def _merging(at: Edit) -> Iterator[Edit]:
 
 
 @command(
-    "JSON.MERGE", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key path value",
+    "JSON.MERGE", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key path value",
     complexity="O(N) for N values, old and new",
     summary="Merge an object into another, member by member; null removes a member, anything else replaces it.",
 )  # fmt: skip
@@ -163,11 +163,11 @@ def json_merge(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.FORGET", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    "JSON.FORGET", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
     complexity="O(N) for N values", summary="The same as JSON.DEL.",
 )  # fmt: skip
 @command(
-    "JSON.DEL", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    "JSON.DEL", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
     complexity="O(N) for N values", summary="Remove values, or with the root the key; how many there were.",
 )  # fmt: skip
 def json_del(ctx: Context, argv: Argv) -> Reply:
@@ -185,7 +185,7 @@ def json_del(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.CLEAR", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", syntax="key [path]",
+    "JSON.CLEAR", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
     complexity="O(N) for N values", summary="Empty arrays and objects, and set numbers to 0; how many were not yet.",
 )  # fmt: skip
 def json_clear(ctx: Context, argv: Argv) -> Reply:

@@ -60,7 +60,7 @@ def mdel(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "DELETE", arity=-2, flags="write noscript", keys=(1, -1, 1), group="generic", since="raftkv 0.1.0",
+    "DELETE", arity=-2, flags="write noscript", keys=(1, -1, 1), group="generic", since="raftkv 0.1.0", version=3,
     syntax="key [key ...]", complexity="O(N)", summary="The same as DEL, by the name that kvlite gives it.",
 )  # fmt: skip
 def delete_(ctx: Context, argv: Argv) -> Reply:
@@ -216,7 +216,7 @@ def flushdb(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "CLEAR", arity=-1, flags="write dangerous noscript", group="server", since="raftkv 0.1.0", syntax="[ASYNC | SYNC]",
+    "CLEAR", arity=-1, flags="write dangerous noscript", group="server", since="raftkv 0.1.0", version=3, syntax="[ASYNC | SYNC]",
     complexity="O(N)", summary="The same as FLUSHDB, by the name that kvlite gives it.",
 )  # fmt: skip
 def clear(ctx: Context, argv: Argv) -> Reply:

@@ -20,7 +20,7 @@ _FREQ_MAX: Final = 255
 
 
 @command(
-    "DUMP", arity=2, flags="readonly", keys=(1, 1, 1), group="generic", since="2.6.0", syntax="key",
+    "DUMP", arity=2, flags="readonly", keys=(1, 1, 1), group="generic", since="2.6.0", version=2, syntax="key",
     complexity="O(N) for N elements", summary="A value as bytes that RESTORE takes, here or in Redis 5 and later.",
 )  # fmt: skip
 def dump(ctx: Context, argv: Argv) -> Reply:
@@ -69,7 +69,7 @@ def _stream(ctx: Context, steps: payloads.StreamSteps) -> Stream:
 
 
 @command(
-    "RESTORE", arity=-4, flags="write denyoom dangerous", keys=(1, 1, 1), group="generic", since="2.6.0",
+    "RESTORE", arity=-4, flags="write denyoom dangerous", keys=(1, 1, 1), group="generic", since="2.6.0", version=2,
     syntax="key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]",
     complexity="O(N) for N elements, O(N log N) for sorted sets",
     summary="Store what DUMP has answered, here or in a Redis up to 7.2. ttl: milliseconds to live, 0 for ever, with ABSTTL since "

@@ -15,7 +15,7 @@ from raftkv.commands.args import shown
 from raftkv.commands.instead import instead_of
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
-from raftkv.versions import LATEST
+from raftkv.versions import LATEST, V1
 
 if TYPE_CHECKING:
     from raftkv.store.keyspace import Database, Keyspace
@@ -147,6 +147,8 @@ class Command:
     parent: str = ""
     subcommands: dict[bytes, Command] = field(default_factory=dict)
     write: bool = False
+    version: int = V1
+    """The cluster version that the command needs in a log entry (:mod:`raftkv.versions`)."""
 
     @property
     def full_name(self) -> str:
@@ -233,6 +235,7 @@ def command(
     scope: Scope = "data",
     key_finder: KeyFinder | None = None,
     blocking: Blocking | None = None,
+    version: int = V1,
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Declare a command. ``name`` may be two words (``"CLUSTER INFO"``): the container is then declared
     by itself, with a function that answers an unknown sub-command. A duplicate raises at import.
@@ -244,9 +247,9 @@ def command(
         made = Command(
             name=last, function=function, arity=arity, flags=flag_set, keys=keys, group=group, since=since,
             summary=summary, syntax=syntax, complexity=complexity, scope=scope, key_finder=key_finder,
-            blocking=blocking, parent=parent, write=bool(flag_set & {"write", "logged"}),
+            blocking=blocking, parent=parent, write=bool(flag_set & {"write", "logged"}), version=version,
         )  # fmt: skip
-        table = _container(parent, group, since, scope, write=made.write).subcommands if parent else TABLE
+        table = _container(parent, group, since, scope, version, write=made.write).subcommands if parent else TABLE
         for spelling in (last.upper().encode(), last.lower().encode()):
             if spelling in table and table[spelling] is not made:
                 msg = f"command {name} is declared twice"
@@ -257,7 +260,7 @@ def command(
     return declare
 
 
-def _container(parent: str, group: str, since: str, scope: Scope, *, write: bool) -> Command:
+def _container(parent: str, group: str, since: str, scope: Scope, version: int, *, write: bool) -> Command:
     found = TABLE.get(parent.encode())
     if found is not None and write and not found.write:  # who knows the first word only must take it for a write
         found = TABLE[parent.upper().encode()] = TABLE[parent.lower().encode()] = replace(found, write=True)
@@ -265,6 +268,7 @@ def _container(parent: str, group: str, since: str, scope: Scope, *, write: bool
         found = Command(
             name=parent, function=_no_subcommand, arity=-2, flags=frozenset(), keys=(0, 0, 0), group=group, since=since,
             summary=f"The commands whose first word is {parent}.", syntax="subcommand [arg ...]", scope=scope, write=write,
+            version=version,
         )  # fmt: skip
         TABLE[parent.upper().encode()] = TABLE[parent.lower().encode()] = found
     return found

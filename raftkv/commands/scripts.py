@@ -56,7 +56,7 @@ def _reads(script: Script, *, read_only: bool) -> bool:
 
 # ------------------------------------------------------------------ by their texts
 @command(
-    "EVAL", arity=-3, flags=_WRITES, group="scripting", since="2.6.0", syntax=f"script {_SYNTAX}",
+    "EVAL", arity=-3, flags=_WRITES, group="scripting", since="2.6.0", version=2, syntax=f"script {_SYNTAX}",
     key_finder=keys_of_script, complexity=_COST, summary="Run a script in Lua, in one step.",
 )  # fmt: skip
 def eval_(ctx: Context, argv: Argv) -> Reply:
@@ -72,7 +72,7 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "EVAL_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", syntax=f"script {_SYNTAX}",
+    "EVAL_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", version=2, syntax=f"script {_SYNTAX}",
     key_finder=keys_of_script, complexity=_COST, summary="Run a script that only reads, on any node and without the log.",
 )  # fmt: skip
 def eval_ro(ctx: Context, argv: Argv) -> Reply:
@@ -96,7 +96,7 @@ def _run_known(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
 
 
 @command(
-    "EVALSHA", arity=-3, flags=_WRITES, group="scripting", since="2.6.0", syntax=f"sha1 {_SYNTAX}",
+    "EVALSHA", arity=-3, flags=_WRITES, group="scripting", since="2.6.0", version=2, syntax=f"sha1 {_SYNTAX}",
     key_finder=keys_of_script, complexity=_COST, summary="Run a script that any node has seen, named by the SHA-1 of its text.",
 )  # fmt: skip
 def evalsha(ctx: Context, argv: Argv) -> Reply:
@@ -104,7 +104,7 @@ def evalsha(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "EVALSHA_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", syntax=f"sha1 {_SYNTAX}",
+    "EVALSHA_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", version=2, syntax=f"sha1 {_SYNTAX}",
     key_finder=keys_of_script, complexity=_COST, summary="EVALSHA of a script that only reads, on any node and without the log.",
 )  # fmt: skip
 def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
@@ -113,7 +113,7 @@ def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
 
 # ------------------------------------------------------------------ SCRIPT
 @command(
-    "SCRIPT LOAD", arity=3, flags="logged noscript stale", group="scripting", since="2.6.0", syntax="script",
+    "SCRIPT LOAD", arity=3, flags="logged noscript stale", group="scripting", since="2.6.0", version=2, syntax="script",
     complexity="O(N) in the length of the script", summary="Make a script known to all nodes; the SHA-1 of its text.",
 )  # fmt: skip
 def script_load(ctx: Context, argv: Argv) -> Reply:
@@ -127,7 +127,7 @@ def script_load(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "SCRIPT EXISTS", arity=-3, flags="noscript", group="scripting", since="2.6.0", syntax="sha1 [sha1 ...]",
+    "SCRIPT EXISTS", arity=-3, flags="noscript", group="scripting", since="2.6.0", version=2, syntax="sha1 [sha1 ...]",
     complexity="O(N)", summary="Of each SHA-1 whether EVALSHA knows it: 1 or 0.",
 )  # fmt: skip
 def script_exists(ctx: Context, argv: Argv) -> Reply:
@@ -141,7 +141,7 @@ def check_flush(argv: Argv, refusal: str) -> None:
 
 
 @command(
-    "SCRIPT FLUSH", arity=-2, flags="logged noscript", group="scripting", since="2.6.0", syntax="[ASYNC | SYNC]",
+    "SCRIPT FLUSH", arity=-2, flags="logged noscript", group="scripting", since="2.6.0", version=2, syntax="[ASYNC | SYNC]",
     complexity="O(N) with N the number of scripts", summary="Forget all scripts, on all nodes.",
 )  # fmt: skip
 def script_flush(ctx: Context, argv: Argv) -> Reply:
@@ -151,7 +151,7 @@ def script_flush(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "SCRIPT KILL", arity=2, flags="noscript allow_busy", group="scripting", since="2.6.0",
+    "SCRIPT KILL", arity=2, flags="noscript allow_busy", group="scripting", since="2.6.0", version=2,
     summary="Nothing to kill: a script is stopped by itself after a number of steps, and others wait for it.",
 )  # fmt: skip
 def script_kill(_ctx: Context, _argv: Argv) -> Reply:
@@ -159,7 +159,7 @@ def script_kill(_ctx: Context, _argv: Argv) -> Reply:
 
 
 @command(
-    "SCRIPT DEBUG", arity=3, flags="noscript", group="scripting", since="3.2.0", syntax="<YES | SYNC | NO>",
+    "SCRIPT DEBUG", arity=3, flags="noscript", group="scripting", since="3.2.0", version=2, syntax="<YES | SYNC | NO>",
     summary="Refused, but for NO: every replica runs a script, and none can wait for a person.",
 )  # fmt: skip
 def script_debug(_ctx: Context, argv: Argv) -> Reply:
@@ -172,7 +172,7 @@ def script_debug(_ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "SCRIPT HELP", arity=2, flags="loading stale", group="scripting", since="5.0.0",
+    "SCRIPT HELP", arity=2, flags="loading stale", group="scripting", since="5.0.0", version=2,
     summary="What the sub-commands of SCRIPT are.",
 )  # fmt: skip
 def script_help(_ctx: Context, _argv: Argv) -> Reply:

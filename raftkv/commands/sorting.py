@@ -174,7 +174,7 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
 
 
 @command(
-    "SORT", arity=-2, flags="write denyoom dangerous", keys=(1, 1, 1), key_finder=keys_of_sort, group="generic", since="1.0.0",
+    "SORT", arity=-2, flags="write denyoom dangerous", keys=(1, 1, 1), key_finder=keys_of_sort, group="generic", since="1.0.0", version=2,
     syntax="key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA] [STORE destination]",
     complexity="O(N log N) for N elements",
     summary="A list, set or sorted set in order, or what other keys say about its elements; texts byte by byte. Without "
@@ -185,7 +185,7 @@ def sort(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "SORT_RO", arity=-2, flags="readonly dangerous", keys=(1, 1, 1), key_finder=keys_of_sort, group="generic", since="7.0.0",
+    "SORT_RO", arity=-2, flags="readonly dangerous", keys=(1, 1, 1), key_finder=keys_of_sort, group="generic", since="7.0.0", version=2,
     syntax="key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA]",
     complexity="O(N log N) for N elements", summary="SORT without STORE, as a read.",
 )  # fmt: skip

@@ -76,7 +76,7 @@ def _start(raw: bytes, stream: Stream | None, *, strict: bool) -> Id:
 
 
 @command(
-    "XGROUP CREATE", arity=-5, flags="write denyoom", keys=(2, 2, 1), group="stream", since="5.0.0",
+    "XGROUP CREATE", arity=-5, flags="write denyoom", keys=(2, 2, 1), group="stream", since="5.0.0", version=2,
     syntax="key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
     summary="Make a consumer group that reads what comes after an id; $ is the last one there is.",
 )  # fmt: skip
@@ -94,7 +94,7 @@ def xgroup_create(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XGROUP SETID", arity=-5, flags="write", keys=(2, 2, 1), group="stream", since="5.0.0",
+    "XGROUP SETID", arity=-5, flags="write", keys=(2, 2, 1), group="stream", since="5.0.0", version=2,
     syntax="key group <id | $> [ENTRIESREAD entries-read]",
     summary="Let a group go on after another id.",
 )  # fmt: skip
@@ -107,7 +107,7 @@ def xgroup_setid(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XGROUP DESTROY", arity=4, flags="write", keys=(2, 2, 1), group="stream", since="5.0.0", syntax="key group",
+    "XGROUP DESTROY", arity=4, flags="write", keys=(2, 2, 1), group="stream", since="5.0.0", version=2, syntax="key group",
     complexity="O(N) for N pending entries", summary="Remove a group, with all that is pending in it; 1 if there was one.",
 )  # fmt: skip
 def xgroup_destroy(ctx: Context, argv: Argv) -> Reply:
@@ -118,7 +118,7 @@ def xgroup_destroy(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XGROUP CREATECONSUMER", arity=5, flags="write denyoom", keys=(2, 2, 1), group="stream", since="6.2.0",
+    "XGROUP CREATECONSUMER", arity=5, flags="write denyoom", keys=(2, 2, 1), group="stream", since="6.2.0", version=2,
     syntax="key group consumer", summary="Make a consumer; 1 if there was none of that name. XREADGROUP makes them, too.",
 )  # fmt: skip
 def xgroup_createconsumer(ctx: Context, argv: Argv) -> Reply:
@@ -131,7 +131,7 @@ def xgroup_createconsumer(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XGROUP DELCONSUMER", arity=5, flags="write", keys=(2, 2, 1), group="stream", since="5.0.0",
+    "XGROUP DELCONSUMER", arity=5, flags="write", keys=(2, 2, 1), group="stream", since="5.0.0", version=2,
     syntax="key group consumer", complexity="O(N) for N entries that are pending for it",
     summary="Remove a consumer; how many entries were pending for it, and are so for nobody now.",
 )  # fmt: skip
@@ -144,7 +144,13 @@ def xgroup_delconsumer(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XGROUP HELP", arity=2, flags="", group="stream", since="5.0.0", summary="What the sub-commands of XGROUP are."
+    "XGROUP HELP",
+    arity=2,
+    flags="",
+    group="stream",
+    since="5.0.0",
+    version=2,
+    summary="What the sub-commands of XGROUP are.",
 )
 def xgroup_help(_ctx: Context, _argv: Argv) -> Reply:
     return [
@@ -166,7 +172,7 @@ def xgroup_help(_ctx: Context, _argv: Argv) -> Reply:
 
 # ------------------------------------------------------------------ pending
 @command(
-    "XACK", arity=-4, flags="write fast", keys=(1, 1, 1), group="stream", since="5.0.0", syntax="key group id [id ...]",
+    "XACK", arity=-4, flags="write fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2, syntax="key group id [id ...]",
     complexity="O(log N) for each id, of N pending entries",
     summary="Entries are done: they are pending no more. How many were.",
 )  # fmt: skip
@@ -194,7 +200,7 @@ def _summary(group: Group) -> Reply:
 
 
 @command(
-    "XPENDING", arity=-3, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0",
+    "XPENDING", arity=-3, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
     syntax="key group [[IDLE min-idle-time] start end count [consumer]]",
     complexity="O(log N + M) for M of N pending entries that are looked at",
     summary="What was given to consumers and not acknowledged: how much, or for whom, since when and how often.",
@@ -276,7 +282,7 @@ def _parse_ids(words: list[bytes]) -> list[Id]:
 
 
 @command(
-    "XCLAIM", arity=-6, flags="write fast", keys=(1, 1, 1), group="stream", since="5.0.0",
+    "XCLAIM", arity=-6, flags="write fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
     syntax="key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] "
     "[JUSTID] [LASTID id]",
     complexity="O(log N) for each id, of N pending entries",
@@ -318,7 +324,7 @@ def _parse_autoclaim(options: list[bytes]) -> tuple[int, bool]:
 
 
 @command(
-    "XAUTOCLAIM", arity=-6, flags="write fast", keys=(1, 1, 1), group="stream", since="6.2.0",
+    "XAUTOCLAIM", arity=-6, flags="write fast", keys=(1, 1, 1), group="stream", since="6.2.0", version=2,
     syntax="key group consumer min-idle-time start [COUNT count] [JUSTID]", complexity="O(1) if count is small",
     summary="XCLAIM for whatever is pending for long enough, from an id on; where to go on, and which entries were deleted.",
 )  # fmt: skip

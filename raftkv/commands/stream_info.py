@@ -43,7 +43,7 @@ def _read(ctx: Context, group: Group) -> int | None:
 
 
 @command(
-    "XINFO STREAM", arity=-3, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0",
+    "XINFO STREAM", arity=-3, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", version=2,
     syntax="key [FULL [COUNT count]]", complexity="O(N) for N / 100 entries",
     summary="Length, ids, first and last entry of a stream; with FULL its groups and consumers, too.",
 )  # fmt: skip
@@ -116,7 +116,7 @@ def _full_group(ctx: Context, stream: Stream, name: bytes, most: int | None) -> 
 
 
 @command(
-    "XINFO GROUPS", arity=3, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", syntax="key",
+    "XINFO GROUPS", arity=3, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", version=2, syntax="key",
     complexity="O(N) for N groups", summary="The consumer groups of a stream, and how far each is behind.",
 )  # fmt: skip
 def xinfo_groups(ctx: Context, argv: Argv) -> Reply:
@@ -135,7 +135,7 @@ def xinfo_groups(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XINFO CONSUMERS", arity=4, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", syntax="key group",
+    "XINFO CONSUMERS", arity=4, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", version=2, syntax="key group",
     complexity="O(N) for N consumers", summary="The consumers of a group, and for how long each was not seen.",
 )  # fmt: skip
 def xinfo_consumers(ctx: Context, argv: Argv) -> Reply:
@@ -150,7 +150,15 @@ def xinfo_consumers(ctx: Context, argv: Argv) -> Reply:
     ]
 
 
-@command("XINFO HELP", arity=2, flags="", group="stream", since="5.0.0", summary="What the sub-commands of XINFO are.")
+@command(
+    "XINFO HELP",
+    arity=2,
+    flags="",
+    group="stream",
+    since="5.0.0",
+    version=2,
+    summary="What the sub-commands of XINFO are.",
+)
 def xinfo_help(_ctx: Context, _argv: Argv) -> Reply:
     return [
         "XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",

@@ -132,7 +132,7 @@ def _waiting(*, grouped: bool) -> Blocking:
 
 # ------------------------------------------------------------------ for one reader
 @command(
-    "XREAD", arity=-4, flags="readonly blocking movablekeys", group="stream", since="5.0.0", key_finder=stream_keys,
+    "XREAD", arity=-4, flags="readonly blocking movablekeys", group="stream", since="5.0.0", version=2, key_finder=stream_keys,
     syntax="[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]",
     complexity="O(log N + M) for each stream, for M of N entries",
     summary="Entries of several streams that come after the ids given; $ is the last one there is. BLOCK waits for one.",
@@ -159,7 +159,7 @@ def xread(ctx: Context, argv: Argv) -> Reply:
 
 # ------------------------------------------------------------------ for a group
 @command(
-    "XREADGROUP", arity=-7, flags="write blocking movablekeys", group="stream", since="5.0.0", key_finder=stream_keys,
+    "XREADGROUP", arity=-7, flags="write blocking movablekeys", group="stream", since="5.0.0", version=2, key_finder=stream_keys,
     syntax="GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]",
     complexity="O(log N + M) for each stream, for M of N entries",
     summary="Entries that no consumer of the group was given yet (>), or those after an id that are pending for this one. "

@@ -34,7 +34,7 @@ def made(ctx: Context, key: bytes) -> Stream:
 
 # ------------------------------------------------------------------ add
 @command(
-    "XADD", arity=-5, flags="write denyoom fast", keys=(1, 1, 1), group="stream", since="5.0.0",
+    "XADD", arity=-5, flags="write denyoom fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
     syntax="key [NOMKSTREAM] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]",
     complexity="O(1), and O(N) for N entries that are trimmed",
     summary="Add an entry to a stream; its id, which with * comes from the time in the log.",
@@ -82,7 +82,7 @@ def _new_id(ctx: Context, last_id: Id, given: tuple[Id, bool] | None) -> Id:
 
 # ------------------------------------------------------------------ read
 @command(
-    "XLEN", arity=2, flags="readonly fast", keys=(1, 1, 1), group="stream", since="5.0.0", syntax="key",
+    "XLEN", arity=2, flags="readonly fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2, syntax="key",
     summary="How many entries a stream has.",
 )  # fmt: skip
 def xlen(ctx: Context, argv: Argv) -> Reply:
@@ -107,7 +107,7 @@ def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
 
 
 @command(
-    "XRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0",
+    "XRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
     syntax="key start end [COUNT count]", complexity="O(log N + M) for M of N entries",
     summary="Entries whose ids are from start to end; ( leaves an end out, - and + are the first and the last.",
 )  # fmt: skip
@@ -116,7 +116,7 @@ def xrange(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XREVRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0",
+    "XREVRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
     syntax="key end start [COUNT count]", complexity="O(log N + M) for M of N entries",
     summary="XRANGE, the newest entry first.",
 )  # fmt: skip
@@ -126,7 +126,7 @@ def xrevrange(ctx: Context, argv: Argv) -> Reply:
 
 # ------------------------------------------------------------------ remove
 @command(
-    "XDEL", arity=-3, flags="write fast", keys=(1, 1, 1), group="stream", since="5.0.0", syntax="key id [id ...]",
+    "XDEL", arity=-3, flags="write fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2, syntax="key id [id ...]",
     complexity="O(log N) for each id, of N entries", summary="Remove entries by their ids; how many there were.",
 )  # fmt: skip
 def xdel(ctx: Context, argv: Argv) -> Reply:
@@ -140,7 +140,7 @@ def xdel(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XTRIM", arity=-4, flags="write", keys=(1, 1, 1), group="stream", since="5.0.0",
+    "XTRIM", arity=-4, flags="write", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
     syntax="key <MAXLEN | MINID> [= | ~] threshold [LIMIT count]", complexity="O(N) for N entries that are removed",
     summary="Remove the oldest entries: all but threshold, or those below the id threshold. ~ may leave some more.",
 )  # fmt: skip
@@ -155,7 +155,7 @@ def xtrim(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XSETID", arity=-3, flags="write denyoom fast", keys=(1, 1, 1), group="stream", since="5.0.0",
+    "XSETID", arity=-3, flags="write denyoom fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
     syntax="key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]",
     summary="Set the last id of a stream, above which new ones begin. For programs that copy streams.",
 )  # fmt: skip

@@ -33,6 +33,7 @@ from raftkv.config_values import (
     YesNo,
     show_size,
 )
+from raftkv.versions import LATEST, V1
 
 T = TypeVar("T")
 
@@ -315,6 +316,11 @@ class Declared:
     )
     max_pending_bytes: int = _setting(
         256 * MIB, Size(MIB, 64 * GIB), "Refuse writes (TRYAGAIN) while more than this waits to be committed."
+    )
+    max_cluster_version: int = _setting(
+        LATEST,
+        Integer(V1, LATEST),
+        "Keep the cluster version from rising above this, so that a downgrade stays possible. It never lowers the version.",
     )
     digest_interval: int = _setting(
         4_096, Integer(1, INT31_MAX), "Compare the states of the replicas every so many log entries."

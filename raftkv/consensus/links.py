@@ -20,27 +20,33 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-import json
 import re
 import socket
-import struct
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 from typing import Any, Final, Protocol, cast
 
 from raftkv.config_values import listening_hosts, split_address
+from raftkv.consensus.handshake import (
+    V3_FLAGS,
+    HandshakeError,
+    NotAdmittedError,
+    pack_message,
+    read_message,
+    versions_of,
+)
 from raftkv.consensus.lanes import Outbound
 from raftkv.consensus.messages import Application, FrameReader, Message
 from raftkv.consensus.wires import Wires
-from raftkv.errors import ProtocolError, RaftKVError
+from raftkv.errors import ProtocolError
 from raftkv.replicator import Report
 from raftkv.tls.mistakes import explain, is_mistake
 from raftkv.tls.port import HANDSHAKE_BYTE
+from raftkv.versions import LATEST, V1
 
 MAGIC: Final = b"RAFTKV1\n"
 PROTOCOL_VERSION: Final = 3
-HANDSHAKE_BYTES_MAX: Final = 4096
 HANDSHAKE_S: Final = 2.0
 READ_BYTES: Final = 256 * 1024
 LIVENESS: Final = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 5_000}
@@ -48,37 +54,7 @@ LIVENESS: Final = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3, "TCP
 its next life would be refused as a second node with the same id for as long as the old connection seems to stand."""
 REDIAL_MIN_S: Final = 0.05
 REDIAL_MAX_S: Final = 1.0
-REPAIRING: Final = "repairing"
-"""The refusal of a damaged node, until the leader takes it back."""
-
-_LENGTH: Final = struct.Struct("!I")
 _NODE_ID: Final = re.compile(r"[a-z0-9-]{1,32}")
-
-
-class HandshakeError(RaftKVError):
-    """The other side is not of this cluster, or says that we are not; ``refusal``: why this node has no place in it."""
-
-    def __init__(self, message: str, refusal: str = "") -> None:
-        super().__init__(message)
-        self.refusal = refusal
-
-    @property
-    def passes(self) -> bool:
-        """Whether nobody has to do anything: a damaged member is about to be taken back."""
-        return self.refusal == REPAIRING
-
-
-class NotAdmittedError(HandshakeError):
-    """The other side has no place in the cluster any more; ``verdict``: why."""
-
-    def __init__(self, peer: str, verdict: str) -> None:
-        says = "has no place in the cluster" if verdict != REPAIRING else "takes the place of a damaged one"
-        super().__init__(f"node {peer!r} comes with a disk that {says}: {verdict}")
-        self.verdict = verdict
-
-    @property
-    def passes(self) -> bool:
-        return self.verdict == REPAIRING
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,8 +73,10 @@ class Introduction:
     """Id of the data directory."""
     former: tuple[str, ...] = ()
     """Ids that it had before what it held was damaged."""
-    speaks: tuple[str, ...] = ()
-    """What it understands that members of other versions may not. The layer above gives names to it."""
+    version: int = LATEST
+    """The highest cluster version that it supports."""
+    version_limit: int = LATEST
+    """The highest one that it lets the cluster rise to."""
 
 
 class Gate(Protocol):
@@ -118,7 +96,9 @@ class PeerInfo:
     http_address: str = ""
     boot_id: str = ""
     peer_address: str = ""
-    speaks: frozenset[str] = frozenset()
+    version: int = 0
+    """As in :class:`Introduction`; 0 until the member has connected."""
+    version_limit: int = 0
 
 
 class _Framed(asyncio.Protocol):
@@ -173,6 +153,8 @@ class Links:
         """Where members are dialled instead, likewise: a way of this node only, which no status shows."""
         self.wires = Wires()
         """With TLS or without, likewise."""
+        self.cluster_version: Callable[[], int] = lambda: V1
+        """Peers that do not support it are refused."""
         self._known = known
         self._members: dict[str, str] = {}
         self._secret = secret
@@ -255,6 +237,11 @@ class Links:
         if inbound is not None:
             inbound[2].transport.abort()
 
+    def drop_older(self) -> None:
+        """End the links to peers that do not support the cluster version; the next handshake tells them why."""
+        for peer in [peer for peer, info in self.info.items() if info.version < self.cluster_version()]:
+            self.drop(peer)
+
     def sever(self, peers: set[str]) -> None:
         """Have no link to these, in either direction, until this is called again without them."""
         healed, self._severed = self._severed - peers, peers
@@ -293,6 +280,10 @@ class Links:
     def both_ways(self, peer: str) -> bool:
         """Whether messages to ``peer`` can leave now, and what it answers arrive."""
         return peer in self._inbound and self.connected(peer)
+
+    def linked(self, peer: str) -> bool:
+        """Whether a connection with ``peer`` stands in either direction, so that :attr:`info` is of its running process."""
+        return peer in self._inbound or self.connected(peer)
 
     def has_ended(self, peer: str) -> bool:
         """Whether the process of ``peer`` is over: its machine answers, and nobody listens there."""
@@ -376,8 +367,8 @@ class Links:
         nonce = self._nonce()
         hello = self._hello() | {"version": PROTOCOL_VERSION, "cluster": self.me.cluster_id, "to": peer, "nonce": nonce}
         hello["purpose"] = purpose
-        writer.write(MAGIC + _pack(hello))
-        answer = await _read(reader)
+        writer.write(MAGIC + pack_message(hello))
+        answer = await read_message(reader)
         if answer.get("node") != peer:
             msg = f"{address} is node {answer.get('node')!r}, not {peer!r}"
             raise HandshakeError(msg)
@@ -386,17 +377,18 @@ class Links:
         proof = {"proof": self._proof("dialler", nonce, theirs)}
         try:
             self._admit(peer, answer)
-        except NotAdmittedError as error:
-            writer.write(_pack(proof | {"error": error.message, "refusal": error.verdict}))
+        except HandshakeError as error:
+            verdict = error.verdict if isinstance(error, NotAdmittedError) else ""
+            writer.write(pack_message(proof | {"error": error.message, "refusal": verdict}))
             raise
-        writer.write(_pack(proof))
-        await _read(reader, proven=True)
+        writer.write(pack_message(proof))
+        await read_message(reader, proven=True)
 
     # ------------------------------------------------------------ in
     def _arrive(self) -> asyncio.Protocol:
         return self.wires.accept(
             lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(READ_BYTES), self._accept),
-            _pack({"error": "it requires TLS of members (tls_peers), and this node has come without"}),
+            pack_message({"error": "it requires TLS of members (tls_peers), and this node has come without"}),
         )
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -413,7 +405,7 @@ class Links:
                 say = self.report.info if error.passes else self.report.warning
                 say("peer refused", address=str(writer.get_extra_info("peername")), error=error.message)
             verdict = error.verdict if isinstance(error, NotAdmittedError) else ""
-            writer.write(_pack({"error": error.message, "refusal": verdict}))
+            writer.write(pack_message({"error": error.message, "refusal": verdict}))
             writer.close()
             return
         except (TimeoutError, OSError, asyncio.IncompleteReadError, ValueError):
@@ -454,21 +446,21 @@ class Links:
         if magic != MAGIC:
             msg = "not a raftkv peer (wrong magic); clients use the other port"
             raise HandshakeError(msg)
-        hello = await _read(reader)
+        hello = await read_message(reader)
         peer, boot = str(hello.get("node")), str(hello.get("boot"))
         self._check_hello(hello, peer, boot)
         self._check_certificate(writer, peer)
         theirs, nonce = str(hello.get("nonce", "")), self._nonce()
         proof = self._proof("acceptor", theirs, nonce)
-        writer.write(_pack(self._hello() | {"nonce": nonce, "proof": proof}))
-        answer = await _read(reader, with_proof=True)
+        writer.write(pack_message(self._hello() | {"nonce": nonce, "proof": proof}))
+        answer = await read_message(reader, with_proof=True)
         self._check_proof(answer, "dialler", theirs, nonce)
         if "error" in answer:
             refusal = str(answer.get("refusal", ""))
             self.gate.refused(peer, refusal)
             raise HandshakeError(str(answer["error"]), refusal)
         self._admit(peer, hello)
-        writer.write(_pack({"ok": True}))
+        writer.write(pack_message({"ok": True}))
         return peer, boot, hello.get("purpose") == "back"
 
     def _check_hello(self, hello: dict[str, Any], peer: str, boot: str) -> None:
@@ -513,7 +505,7 @@ class Links:
         return {
             "node": me.node_id, "boot": me.boot_id, "client": me.client_address, "http": me.http_address,
             "peer": me.peer_address, "disk": me.disk, "configuration": self.gate.standing,
-            "former": me.former, "speaks": me.speaks,
+            "former": me.former, "speaks": V3_FLAGS, "supports": me.version, "limit": me.version_limit,
         }  # fmt: skip
 
     def _check_certificate(self, writer: asyncio.StreamWriter, peer: str) -> None:
@@ -534,45 +526,20 @@ class Links:
             raise HandshakeError(msg)
 
     def _admit(self, peer: str, hello: dict[str, Any]) -> None:
-        """Its proof was right; learn what it says, unless its disk has no place in the group any more."""
+        """Its proof was right; learn what it says, unless its disk has no place in the group any more, or it is too old."""
         client, http, boot, address, disk = (
             str(hello.get(name, "")) for name in ("client", "http", "boot", "peer", "disk")
         )
         index = hello.get("configuration")
-        former, speaks = (
-            tuple(map(str, said)) if isinstance(said, list) else () for said in map(hello.get, ("former", "speaks"))
-        )
+        former = tuple(map(str, said)) if isinstance(said := hello.get("former"), list) else ()
         verdict = self.gate.greet(peer, disk, address, index if isinstance(index, int) else 0, former)
         if verdict:
             raise NotAdmittedError(peer, verdict)
-        self.info[peer] = PeerInfo(client, http, boot, address, frozenset(speaks))
-
-
-def _pack(value: dict[str, Any]) -> bytes:
-    body = json.dumps(value).encode()
-    return _LENGTH.pack(len(body)) + body
-
-
-async def _read(reader: asyncio.StreamReader, *, proven: bool = False, with_proof: bool = False) -> dict[str, Any]:
-    """A message of the handshake. Raises HandshakeError for one that says why not, unless it comes ``with_proof``.
-
-    Only who has proven to know the secret may say that this node has no place in the group, at which it stops.
-    """
-    (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
-    if length > HANDSHAKE_BYTES_MAX:
-        msg = f"handshake message of {length} bytes, allowed are {HANDSHAKE_BYTES_MAX}"
-        raise HandshakeError(msg)
-    try:
-        value = json.loads(await reader.readexactly(length))
-    except RecursionError as error:
-        msg = "handshake message is nested too deep"
-        raise HandshakeError(msg) from error
-    if not isinstance(value, dict):
-        msg = "handshake message is not an object"
-        raise HandshakeError(msg)
-    if "error" in value and not (with_proof and "proof" in value):
-        raise HandshakeError(str(value["error"]), str(value.get("refusal", "")) if proven else "")
-    return value
+        version, limit = versions_of(hello)
+        self.info[peer] = PeerInfo(client, http, boot, address, version, limit)
+        if version < (needed := self.cluster_version()):
+            msg = f"node {peer!r} supports cluster version {version}, and this cluster is at {needed}: upgrade {peer}"
+            raise HandshakeError(msg)
 
 
 def _tune(writer: asyncio.StreamWriter) -> None:

@@ -429,10 +429,10 @@ class RaftNode:
         """Bytes for the same layer at ``peer``, or what it is answered; False when they certainly did not leave."""
         return self.links.send(peer, Application(data, answers))
 
-    def speaks(self, peer: str, what: str) -> bool:
-        """Whether ``peer`` can be reached, and has said that it understands ``what``."""
+    def supports(self, peer: str, version: int) -> bool:
+        """Whether ``peer`` can be reached, and its release supports that cluster version."""
         info = self.links.info.get(peer)
-        return info is not None and what in info.speaks and self.links.both_ways(peer)
+        return info is not None and info.version >= version and self.links.both_ways(peer)
 
     def status(self) -> ReplicationStatus:
         replica = self.replica

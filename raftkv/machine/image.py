@@ -15,16 +15,20 @@ from typing import Final
 import msgspec
 
 from raftkv.errors import InvariantError
+from raftkv.machine.parts import V3_PARTS
 from raftkv.machine.waiting import Packed, check_packed
 from raftkv.store.dump import Loading
 from raftkv.store.keyspace import Keyspace
+from raftkv.versions import LATEST, V1, V2, V3
 
 HEADER_BYTES: Final = 4
-VERSION: Final = 5
+VERSION: Final = 6
 """Of what a snapshot holds besides the keyspace: 1 had no alarms, 2 no eventual databases, 3 neither scripts nor waiting
-clients, 4 no parts. Where there are none of these, an older version is written, which older nodes read."""
-_FIELDS: Final = {2: 7, 3: 8, 4: 11}
+clients, 4 no parts, 5 no cluster version. Below cluster version 4 an older format is written, which older releases read."""
+_FIELDS: Final = {2: 7, 3: 8, 4: 11, 5: 12, 6: 13}
 """How many fields of a state each of those has."""
+_FORMATS: Final = {V1: 2, V2: 4, V3: 5}
+"""The format that stands for a cluster version that has no field of its own."""
 
 
 class State(msgspec.Struct, array_like=True):
@@ -46,17 +50,21 @@ class State(msgspec.Struct, array_like=True):
     """Name and text of each library."""
     waiting: list[Packed] = []
     parts: dict[bytes, bytes] = {}
-    """By name (:mod:`raftkv.machine.parts`). Another name needs another version."""
+    """By name (:mod:`raftkv.machine.parts`). Older releases would silently drop a name that they do not know."""
+    cluster_version: int = V1
 
 
 def encode_state(state: State) -> bytes:
     """The beginning of the stream."""
-    fields = msgspec.structs.astuple(state)
-    if not state.parts:
-        version = 4 if state.scripts or state.functions or state.waiting else 3 if state.eventual else 2
-        fields = (version, *fields[1 : _FIELDS[version]])
-    head = msgspec.msgpack.encode(fields)
+    version = max(_FORMATS.get(state.cluster_version, VERSION), _format_of_content(state))
+    head = msgspec.msgpack.encode((version, *msgspec.structs.astuple(state)[1 : _FIELDS[version]]))
     return len(head).to_bytes(HEADER_BYTES, "big") + head
+
+
+def _format_of_content(state: State) -> int:
+    if state.parts:
+        return 5 if state.parts.keys() <= V3_PARTS.keys() else VERSION
+    return 4 if state.scripts or state.functions or state.waiting else 3 if state.eventual else 2
 
 
 class Staging:
@@ -91,10 +99,19 @@ class Staging:
             msg = f"snapshot ends inside its header, after {len(self._head)} bytes"
             raise InvariantError(msg)
         self.keyspace = self._loading.finish()
+        if self.state.version < VERSION:
+            self.state.cluster_version = _implied_cluster_version(self.state, self.keyspace)
 
     def release(self, slots: int) -> bool:
         """Free a part of the keyspace that was replaced; False when nothing is left of it."""
         return self.keyspace.release(slots)
+
+
+def _implied_cluster_version(state: State, keyspace: Keyspace) -> int:
+    """The lowest cluster version under which a snapshot of formats 1 to 5 can have been written."""
+    if state.version >= _FORMATS[V3] or keyspace.has_documents:
+        return V3
+    return V2 if state.version > _FORMATS[V1] or keyspace.has_streams else V1
 
 
 def _decode(head: bytes) -> State:
@@ -105,6 +122,9 @@ def _decode(head: bytes) -> State:
         raise InvariantError(msg) from error
     if not 1 <= state.version <= VERSION:
         msg = f"snapshot of version {state.version}, this node reads 1 to {VERSION}: upgrade it"
+        raise InvariantError(msg)
+    if state.cluster_version > LATEST:
+        msg = f"snapshot of cluster version {state.cluster_version}, this node supports up to {LATEST}: upgrade it"
         raise InvariantError(msg)
     check_packed(state.waiting)
     return state

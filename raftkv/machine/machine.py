@@ -46,7 +46,6 @@ from raftkv.machine.receipts import RECEIPTS, Receipts
 from raftkv.machine.runner import Observer, Runner
 from raftkv.machine.sessions import Session, Sessions
 from raftkv.machine.users import USERS, Users
-from raftkv.machine.vocabulary import UNSEEN
 from raftkv.machine.waiting import Waiting
 from raftkv.machine.waiting import check as check_waiting
 from raftkv.machine.watches import Listener, Watch, Watches
@@ -57,7 +56,7 @@ from raftkv.store import rdb
 from raftkv.store.digest import StateDigest
 from raftkv.store.dump import dump
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
-from raftkv.versions import LATEST
+from raftkv.versions import V1
 
 EXPIRE_PER_ENTRY: Final = 200
 """Due keys removed by one entry in each database; the rest (invisible already) waits for the next ones."""
@@ -86,8 +85,8 @@ class StateMachine:
         """The last entry applied here (the engine's own entries do not count)."""
         self.stamp_ms = 0
         """The newest stamp applied: time as the state sees it."""
-        self.cluster_version = LATEST
-        """The version that new entries are proposed under (:mod:`raftkv.versions`)."""
+        self.cluster_version = V1
+        """The highest version of any entry applied (:mod:`raftkv.versions`)."""
         self._digest = StateDigest(self.keyspace)
         self.audit = Audit(self._digest, digest_interval)
         self.expired_keys = 0
@@ -142,6 +141,7 @@ class StateMachine:
             raise InvariantError(msg)
         self.index = self.watches.index = self.waiting.index = index
         self.stamp_ms = max(self.stamp_ms, stamp_of(entry))
+        self.cluster_version = max(self.cluster_version, entry[1])
         self.keyspace.now_ms = self.stamp_ms
         self.keyspace.local = False
         self._pass_time()
@@ -183,8 +183,8 @@ class StateMachine:
             self.waiting.pass_time(now_ms)
 
     def examine(self, group: Group) -> list[Argv] | None:
-        """The commands of a group that another node made, before it gets into the log; None if all are usual ones that
-        every version knows, into which nobody has to look.
+        """The commands of a group that another node made, before it gets into the log; None if all are usual ones,
+        into which nobody has to look.
 
         Raises InvariantError for what would stop every replica at the same entry.
         """
@@ -194,7 +194,7 @@ class StateMachine:
             raise InvariantError(msg)
         if group.kind == PLAIN and group.run is None:
             found = scan(group.data, len(group.data))
-            if found is not None and found[0] == group.commands and UNSEEN.isdisjoint(found[2]):
+            if found is not None and found[0] == group.commands:
                 return None
         commands = commands_in(group)
         if not commands and (group.run is not None or group.kind == WATCH):
@@ -381,7 +381,7 @@ class StateMachine:
         state = State(
             VERSION, self.index, self.stamp_ms, sessions, watches, self.audit.round, alarms, list(self.eventual),
             *self.keyspace.library.state(), self.waiting.packed(),
-            {name: packed for name, one in self.parts.items() if (packed := one.packed())},
+            {name: packed for name, one in self.parts.items() if (packed := one.packed())}, self.cluster_version,
         )  # fmt: skip
         yield encode_state(state)
         self.keyspace.now_ms = self.stamp_ms  # and not the time of the last read, which no other replica knows
@@ -420,7 +420,7 @@ class StateMachine:
             self.waiting.listener.replaced()
         self.eventual = become_eventual(keyspace, (), state.eventual)
         self.on_modes()
-        self.index, self.stamp_ms = state.index, state.stamp_ms
+        self.index, self.stamp_ms, self.cluster_version = state.index, state.stamp_ms, state.cluster_version
         self._digest = StateDigest(keyspace)
         self.audit = Audit(self._digest, self.audit.interval, self.audit.on_digest, state.index)
         self._prepared.clear()

@@ -7,7 +7,7 @@ under it. A part that holds nothing is in no snapshot and no digest: older nodes
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import InvariantError
@@ -15,6 +15,9 @@ from raftkv.machine.batch import ORDER, Group
 from raftkv.protocol.encoder import encode_command
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Keyspace
+
+V3_PARTS: Final = {b"USERS": "an ACL change", b"memory": "a memory setting", b"receipts": "an idempotency key"}
+"""The parts of cluster version 3, and how an error message names their orders. Any other part needs version 4."""
 
 
 class Part(Protocol):

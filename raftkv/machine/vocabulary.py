@@ -1,59 +1,70 @@
-"""Which commands a node of an older version can apply.
+"""The cluster version that a command or a group needs before it may enter the log.
 
-It would answer an error to one that it does not know, where the others change their state: the replicas would differ
-without a word. So an entry says by its version that there is such a command in it, and an older node stops there until it is
-upgraded. An entry of known commands keeps the first version: nodes may be upgraded one by one, and go back, for as long as
-nobody uses what is new.
+Commands declare theirs (``version`` in :func:`raftkv.commands.registry.command`). A group kind or a part that no earlier
+release knows needs version 4 without being listed here.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
 
-from raftkv.commands.json_versions import CARRIERS, shows_documents
-from raftkv.commands.registry import Argv
-from raftkv.machine.batch import ORDER, VERSION, WAITING
+from raftkv.commands.lock_scripts import runs_in_version_1
+from raftkv.commands.registry import TABLE, Argv
+from raftkv.errors import ProtocolError
+from raftkv.machine.batch import ALARM, DIGEST, MODES, OPEN, ORDER, PLAIN, TICK, TXN, WAITING, WATCH, Group, commands_in
+from raftkv.machine.parts import V3_PARTS
+from raftkv.machine.receipts import RECEIPTS
+from raftkv.protocol.parser import parse_commands
+from raftkv.versions import V1, V2, V3, V4
 
-_FIRST: Final = frozenset(
-    b"""
-    APPEND CDECR CGET CINCR CINCRBY COPY DBSIZE DECR DECRBY DEL EVALSHA EXISTS EXPIRE EXPIREAT EXPIRETIME FLUSHALL
-    FLUSHDB GET GETDEL GETEX GETRANGE GETSET HDEL HEXISTS HGET HGETALL HINCRBY HINCRBYFLOAT HKEYS HLEN HMGET HMSET
-    HRANDFIELD HSCAN HSET HSETNX HSTRLEN HVALS INCR INCRBY INCRBYFLOAT KEYS LCS LINDEX LINSERT LLEN LMOVE LMPOP LPOP
-    LPOS LPUSH LPUSHX LRANGE LREM LSET LTRIM MDEL MEMORY MGET MOVE MSET MSETNX OBJECT PERSIST PEXPIRE PEXPIREAT
-    PEXPIRETIME PSETEX PTTL RANDOMKEY RENAME RENAMENX RPOP RPOPLPUSH RPUSH RPUSHX SADD SCAN SCARD SDIFF
-    SDIFFSTORE SELECT SET SETEX SETNX SETRANGE SINTER SINTERCARD SINTERSTORE SISMEMBER SMEMBERS SMISMEMBER SMOVE
-    SPOP SRANDMEMBER SREM SSCAN STRLEN SUBSTR SUNION SUNIONSTORE SWAPDB TOUCH TTL TYPE UNLINK ZADD ZCARD ZCOUNT
-    ZDIFF ZDIFFSTORE ZINCRBY ZINTER ZINTERCARD ZINTERSTORE ZLEXCOUNT ZMPOP ZMSCORE ZPOPMAX ZPOPMIN ZRANDMEMBER
-    ZRANGE ZRANGEBYLEX ZRANGEBYSCORE ZRANGESTORE ZRANK ZREM ZREMRANGEBYLEX ZREMRANGEBYRANK ZREMRANGEBYSCORE
-    ZREVRANGE ZREVRANGEBYLEX ZREVRANGEBYSCORE ZREVRANK ZSCAN ZSCORE ZUNION ZUNIONSTORE
-    """.split()
-)
-"""What an entry of version 1 may hold."""
-_SECOND: Final = _FIRST | frozenset(
-    b"""
-    BITCOUNT BITFIELD BITFIELD_RO BITOP BITPOS BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN CLUSTER DUMP
-    EVAL EVALSHA_RO EVAL_RO FCALL FCALL_RO FUNCTION GEOADD GEODIST GEOHASH GEOPOS GEORADIUS GEORADIUSBYMEMBER
-    GEORADIUSBYMEMBER_RO GEORADIUS_RO GEOSEARCH GEOSEARCHSTORE GETBIT PFADD PFCOUNT PFDEBUG PFMERGE PFSELFTEST RESTORE
-    SCRIPT SETBIT SORT SORT_RO XACK XADD XAUTOCLAIM XCLAIM XDEL XGROUP XINFO XLEN XPENDING XRANGE XREAD XREADGROUP
-    XREVRANGE XSETID XTRIM
-    """.split()
-)
-"""The same of version 2; whatever came later needs the next."""
-UNSEEN: Final = frozenset({b"XADD"})
-"""Of version 2, the commands that :mod:`raftkv.fast` does, so that nobody looks into them: only names are known."""
-GROUP_VERSIONS: Final = {WAITING: 2, ORDER: 3}
-"""Of entries with a group of such a kind."""
-_SPELLED: Final = {spelling for name in _FIRST - CARRIERS for spelling in (name, name.lower())}
+GROUP_VERSIONS: Final = {
+    **dict.fromkeys((PLAIN, TXN, OPEN, WATCH, TICK, DIGEST, ALARM), V1),
+    MODES: V2,
+    WAITING: V2,
+    ORDER: V3,
+}
+"""The version that introduced each group kind."""
 
 
-def version_for(commands: Iterable[Argv]) -> int:
-    """Of an entry with these commands."""
-    commands = list(commands)
-    names = {argv[0] for argv in commands}
-    if names <= _SPELLED:
-        return 1
-    names = {name.upper() for name in names}
-    if not names.isdisjoint(CARRIERS) and any(map(shows_documents, commands)):
-        return VERSION
-    return 1 if names <= _FIRST else 2 if names <= _SECOND else VERSION
+class Need(NamedTuple):
+    """A cluster version, and the feature that needs it as an error message names it."""
+
+    version: int
+    feature: str
+
+
+NOTHING: Final = Need(V1, "")
+
+
+def command_need(argv: Argv) -> Need:
+    """What one command needs. An unknown command needs nothing: every version answers it with an error."""
+    command = TABLE.get(argv[0].upper())
+    if command is None or runs_in_version_1(argv):
+        return NOTHING
+    if len(argv) > 1:
+        command = command.subcommands.get(argv[1].upper(), command)
+    return Need(command.version, command.full_name)
+
+
+def group_need(group: Group, commands: Sequence[Argv] = ()) -> Need:
+    """What a group needs, its commands included. ``commands`` saves parsing them again."""
+    version = GROUP_VERSIONS.get(group.kind, V4)
+    if group.kind in {PLAIN, TXN}:
+        return max(map(command_need, commands or commands_in(group)), default=NOTHING)
+    if group.kind == WAITING:
+        return max(map(command_need, commands_in(group)[1:]), default=Need(version, "a blocking command"))
+    if group.kind == ORDER:
+        return _order_need(commands_in(group)[0])
+    return Need(version, "an eventual database" if group.kind == MODES else "this request")
+
+
+def _order_need(order: Argv) -> Need:
+    if order[0] not in V3_PARTS:
+        return Need(V4, "this request")
+    needs = [Need(V3, V3_PARTS[order[0]])]
+    if order[0] == RECEIPTS:
+        with suppress(ProtocolError):  # apply answers that with an error
+            needs += [need for need in map(command_need, parse_commands(order[-1])) if need.version > V3]
+    return max(needs)

@@ -46,7 +46,7 @@ from raftkv.server.waits import WAITS_MARK, Waiters, WaitingClients
 from raftkv.server.writes import (
     CALL_MARK,
     EVENTUAL_MARK,
-    PARTING,
+    ClusterVersion,
     Forwarder,
     LeaderTime,
     Partings,
@@ -55,6 +55,7 @@ from raftkv.server.writes import (
     Ticker,
     digest_group,
 )
+from raftkv.versions import V3
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -131,9 +132,7 @@ class ServerNode:
         self._make_copiers()
         self.calls = PeerCalls(raft, clock, self.saves.begin_compaction, request_s=request_s)
         self.registrar = Registrar(guard, beginning, machine.users, raft, self.calls, self.forwarder.submit, self.log)
-        self.partings = Partings(
-            self.calls, clock, lambda member: bool(machine.eventual) and raft.speaks(member, PARTING)
-        )
+        self.partings = Partings(self.calls, clock, lambda member: bool(machine.eventual) and raft.supports(member, V3))
         raft.replica.membership.lets_go = self.partings.is_over
         self._care = DiskCare(
             settings, directory.path, disk.reserve, clock, raft, machine, metrics, self.log, self.forwarder.submit,
@@ -179,7 +178,8 @@ class ServerNode:
         raft, machine, metrics = self.raft, self.machine, self.metrics
         machine.on_modes = self._on_modes
         machine.publish = self.pubsub.published_here
-        self._proposer.all_read_version_3 = lambda: not self.registrar.older_members()
+        self._versions = self._proposer.versions = ClusterVersion(raft, machine, self.log)
+        self.forwarder.forwardable = self._versions.forwardable
         machine.refused = self.guard.refused_in_script
         metrics.raft_events = raft.replica.core.counters
         raft.replica.on_applied = metrics.apply_seconds.observe
@@ -273,6 +273,7 @@ class ServerNode:
         self._care.look_at_syncs(now)
         self._replay.step()
         self.registrar.step()
+        self._versions.step(self._ticker.tick)
         self._ticker.step()
         self._keeper.step()
         self._waiting.step()

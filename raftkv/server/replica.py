@@ -16,13 +16,8 @@ from raftkv.consensus.fork import ForkedWriter
 from raftkv.consensus.links import Introduction
 from raftkv.consensus.node import RaftNode
 from raftkv.offline.repair import known_members
-from raftkv.server.access import KNOWS_USERS
-from raftkv.server.analytics import ANALYTICS
 from raftkv.server.disk import Disk
-from raftkv.server.memory import MEMORY_REPORTS
-from raftkv.server.pubsub import CHANNELS
 from raftkv.server.telemetry import logs
-from raftkv.server.writes import PARTING
 
 
 def make_replica(settings: Settings, directory: DataDirectory, clock: Clock, disk: Disk, boot_id: str) -> RaftNode:
@@ -41,7 +36,7 @@ def make_replica(settings: Settings, directory: DataDirectory, clock: Clock, dis
     me = Introduction(
         settings.cluster_id, settings.node_id, boot_id, settings.advertise, settings.http_listen,
         settings.peer_advertise, directory.disk_id, directory.repairs,
-        (ANALYTICS, CHANNELS, PARTING, KNOWS_USERS, MEMORY_REPORTS),
+        version_limit=settings.max_cluster_version,
     )  # fmt: skip
     minimum_s = settings.election_timeout_ms / 1000
     return RaftNode(

@@ -74,6 +74,7 @@ from raftkv.offline.state import load_snapshot
 from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.server.access import files
 from raftkv.store.rebuild import index_commands
+from raftkv.versions import V4
 
 HERE = Path(__file__).parent
 STAMP_MS = 1_700_000_000_000
@@ -124,14 +125,17 @@ def together(*commands: list[bytes]) -> Group:
     return Group(PLAIN, 0, len(commands), encode_commands(commands))
 
 
-def state(*more: Group) -> bytes:
-    """A dumped state after all entries that concern it, and ``more``."""
+def state(*more: Group, cluster_version: int = 1) -> bytes:
+    """A dumped state after all entries that concern it, and ``more``.
+
+    Under version 1 the content alone decides the format, as it did in the releases that knew no cluster version.
+    """
     machine = StateMachine()
     for index, payload in enumerate(entries(), 1):
         if index > 2 and index != 9:
             machine.apply(index, payload)
     if more:
-        machine.apply(index + 1, header(STAMP_MS, 2) + b"".join(map(encode_group, more)))
+        machine.apply(index + 1, header(STAMP_MS, cluster_version) + b"".join(map(encode_group, more)))
     return b"".join(machine.dump())
 
 
@@ -158,9 +162,9 @@ def write_log(path: Path, *, lz4: bool, salt: int = 0) -> None:
         log.append(13, 5, b"\x01")
 
 
-def write_snapshot(path: Path, *more: Group) -> None:
+def write_snapshot(path: Path, *more: Group, cluster_version: int = 1) -> None:
     writer = SnapshotStore(str(path.parent)).begin(SnapshotMeta(10, 4, wrap(MEMBERS, b"\x01")))
-    writer.write(state(*more))
+    writer.write(state(*more, cluster_version=cluster_version))
     (path.parent / writer.commit().name).rename(path)
 
 
@@ -209,9 +213,9 @@ def write_entries(path: Path) -> None:
 
 def write_batch(path: Path, version: int) -> None:
     """One entry of commands. The versions differ in which there may be."""
-    if version == 3:
+    if version >= 3:
         script = [b"RAFT.AS", b"~a* resetchannels -@all +get", b"0123:7", b"EVAL", b"return 1", b"0"]
-        path.write_bytes(header(STAMP_MS, 3) + encode_group(together(script)) + encode_group(NEW_USERS))
+        path.write_bytes(header(STAMP_MS, version) + encode_group(together(script)) + encode_group(NEW_USERS))
         return
     words = [b"SET", b"text", b"value"] if version == 1 else [b"SETBIT", b"bits", b"7", b"1"]
     path.write_bytes(header(STAMP_MS, version) + b"".join(plain(0, 1, [encode_command(words)])))
@@ -276,6 +280,7 @@ def read_snapshot(path: Path) -> Any:
         "indexes": [b" ".join(words).decode() for words in index_commands(machine.keyspace[0])],
         "scripts": [[name.decode(), text.decode(), passes] for name, text, passes in scripts],
         "receipts": {name.hex(): one.hex() for name, one in machine.receipts.by_name.items()},
+        "cluster_version": machine.cluster_version if machine.cluster_version >= V4 else None,
         "functions": [[name.decode(), text.decode()] for name, text in functions],
     }  # fmt: skip
     return {
@@ -369,10 +374,15 @@ def current() -> Iterator[tuple[str, Any]]:
     room = Group(ALARM, 0, 1, encode_command([b"CLEAR", b"n2", b"NOSPACE"]))
     waits = asking(b"n1/0123", 7, 1, 1500, 0, [b"BLPOP", b"queue", b"other", b"1.5"])
     taken = asking(b"n1/0123", 8, 3, 0, 0, [b"BRPOP", b"list", b"0"])
-    for more in ([modes_group([5])], [modes_group([5]), room, together(*SCRIPTS), waits, taken], [NEW_USERS]):
-        version = state_version(state(*more))
+    for cluster_version, more in (
+        (1, [modes_group([5])]),
+        (2, [modes_group([5]), room, together(*SCRIPTS), waits, taken]),
+        (3, [NEW_USERS]),
+        (4, [NEW_USERS]),
+    ):
+        version = state_version(state(*more, cluster_version=cluster_version))
         name = f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{version}"
-        yield name, lambda path, more=more: write_snapshot(path, *more)
+        yield name, lambda path, more=more, one=cluster_version: write_snapshot(path, *more, cluster_version=one)
     streams = together(*(row.encode().split() for row in STREAM))
     name = f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-2"
     yield name, lambda path: write_snapshot(path, streams)  # it has none: the alarm refuses them

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from raftkv.documents.document import Edit
 from raftkv.machine.batch import PLAIN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.vocabulary import version_for
 from raftkv.protocol.encoder import encode_commands
+from raftkv.versions import LATEST
 
 NAMES = st.sampled_from(["a", "b", "cd"])
 SCALARS = st.sampled_from([None, True, False, 0, 1, 1.0, 2, 2.5, -300, 2**63, "", "a", "ab", "é😀"])
@@ -35,11 +35,11 @@ class Node:
     def __init__(self) -> None:
         self.machine = StateMachine()
 
-    def apply(self, *commands, kind=PLAIN, version=None):
+    def apply(self, *commands, kind=PLAIN, version=LATEST):
         """One entry, a millisecond after the last."""
         argvs, index = list(map(words_of, commands)), self.machine.index + 1
         group = encode_group(Group(kind, 0, len(argvs), encode_commands(argvs)))
-        return self.machine.apply(index, header(index, version or version_for(argvs)) + group)[0]
+        return self.machine.apply(index, header(index, version) + group)[0]
 
     def __call__(self, *words):
         """A line, or its words."""

@@ -16,7 +16,6 @@ from raftkv.documents import text
 from raftkv.documents.document import Document
 from raftkv.errors import CommandError
 from raftkv.machine.events import Events
-from raftkv.machine.vocabulary import version_for
 from raftkv.offline.importing import Import
 from raftkv.offline.loading import Loaded
 from raftkv.offline.snapshot import as_resp
@@ -24,7 +23,7 @@ from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import ByProtocol
 from raftkv.store import rdb
 from tests.unit import eventual_nodes
-from tests.unit.json_nodes import NAMES, VALUES, Node, words_of
+from tests.unit.json_nodes import NAMES, VALUES, Node
 
 START = {"n": 1, "s": "é", "t": True, "a": [1, 1.0, True], "o": {"n": 0.5, "a": []}}
 NO = object()
@@ -221,18 +220,17 @@ def test_an_eventual_database_refuses_what_it_cannot_hold(node):
 SCRIPT = "redis.call('JSON.SET', 'k', '$', '1') return redis.call('json.numincrby', 'k', '$', 1)"
 
 
-def test_older_nodes_stop_before_a_script_or_payload_brings_a_document(node):
+def test_a_script_or_payload_brings_a_document_only_from_version_3_on(node):
     node.store("k", 1)
     for words in (["EVAL", SCRIPT, 0], ["RESTORE", "k", 0, node("DUMP k")]):
-        assert version_for([words_of(words)]) == 3
+        assert not isinstance(Node().apply(words, version=3)[0], CommandError)
         assert isinstance(Node().apply(words, version=2)[0], CommandError), "as it was when such an entry was written"
-    assert version_for([words_of(["EVAL", "local json = cjson return json.encode('a.json.gz')", 0])]) == 2
 
 
 def test_a_script_that_was_loaded_may_store_the_first_document():
     node = Node()
-    name = node("SCRIPT", "LOAD", SCRIPT)
-    assert node.restarted()("EVALSHA", name, 0) == b"[2]"
+    [name] = node.apply(["SCRIPT", "LOAD", SCRIPT], version=3)
+    assert node.restarted().apply(["EVALSHA", name, 0], version=1) == [b"[2]"], "as release 412f4ba logged it"
     node = Node()
-    node("FUNCTION", "LOAD", f"#!lua name=l\nredis.register_function('f', function() {SCRIPT} end)")
-    assert node("FCALL f 0") == b"[2]"
+    node.apply(["FUNCTION", "LOAD", f"#!lua name=l\nredis.register_function('f', function() {SCRIPT} end)"], version=3)
+    assert node.apply("FCALL f 0", version=2) == [b"[2]"]

@@ -9,7 +9,8 @@ import struct
 import pytest
 
 from raftkv.consensus import links as links_module
-from raftkv.consensus.links import HANDSHAKE_BYTES_MAX, MAGIC
+from raftkv.consensus.handshake import HANDSHAKE_BYTES_MAX
+from raftkv.consensus.links import MAGIC
 from raftkv.consensus.messages import Application, Vote
 from raftkv.errors import ProtocolError
 from tests.unit.linked import (

@@ -383,8 +383,8 @@ def test_a_state_of_another_version_or_damaged_is_refused():
     whole = b"".join(replica.machine.dump())
     size = 4 + int.from_bytes(whole[:4], "big")
     newer = bytearray(whole)
-    newer[5] = 6
-    with pytest.raises(InvariantError, match="version 6, this node reads 1 to 5: upgrade it"):
+    newer[5] = 7
+    with pytest.raises(InvariantError, match="version 7, this node reads 1 to 6: upgrade it"):
         StateMachine().load([bytes(newer)])
     for cut in range(size):
         with pytest.raises(InvariantError):

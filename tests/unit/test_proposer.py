@@ -123,7 +123,7 @@ def test_a_preface_comes_first_and_never_goes_to_another_leader():
     world.proposer.governor = SimpleNamespace(preface=lambda _: ([filling(full=True)] * 2, lambda: over.append(1)))
     world.add(ticket)
     world.turn()
-    assert (world.entries[0][1], keys_of(world.entries[0])) == (3, [[b"FULL"], [b"FULL"], [b"a"]])
+    assert (world.entries[0][1], keys_of(world.entries[0])) == (4, [[b"FULL"], [b"FULL"], [b"a"]])
     world.fail(NoLeaderError("deposed"))
     assert (world.refused, over) == ([[ticket]], [1])
 

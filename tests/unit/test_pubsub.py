@@ -65,8 +65,8 @@ class Node:
         self.net, self.name, self.clients = net, name, count(1)
         self.pubsub = PubSub(Others(self, lambda: [one for one in names if one != name], net.later))
 
-    def speaks(self, peer, what):
-        return what == "channels" and {self.name, peer} not in self.net.cut
+    def supports(self, peer, _version):
+        return {self.name, peer} not in self.net.cut
 
     def send_application(self, peer, data):
         if self.net.full or {self.name, peer} in self.net.cut:

@@ -11,11 +11,10 @@ from hypothesis import strategies as st
 
 from raftkv.errors import CommandError, InvariantError
 from raftkv.machine import receipts
-from raftkv.machine.batch import ALARM, ORDER, TICK, VERSION, Group, commands_in, encode_group, header
+from raftkv.machine.batch import ALARM, TICK, VERSION, Group, commands_in, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.parts import order
 from raftkv.machine.receipts import AGE_MS_MAX, OVERHEAD_BYTES, RECEIPTS, once
-from raftkv.machine.vocabulary import GROUP_VERSIONS
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command
 
@@ -119,7 +118,3 @@ def test_damage_in_a_snapshot_is_named(place, damage):
         machine.receipts.restore(packed[: place % (len(packed) - 1) + 1], machine.keyspace)
     with suppress(InvariantError):
         machine.receipts.restore(packed[:place] + damage + packed[place + 1 :], machine.keyspace)
-
-
-def test_an_order_says_that_it_may_hold_any_command():
-    assert GROUP_VERSIONS[ORDER] == VERSION, "let proposer.version_of look at the commands of RAFT.ONCE, too"

@@ -1,70 +1,121 @@
-"""Entries say by their version whether a node of an older version can apply them."""
+"""Which cluster version commands and groups need, and how the state machine and its snapshots keep the version."""
 
 from __future__ import annotations
 
-import re
+import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-import raftkv.fast
-import raftkv.server.commands
-from raftkv.commands.registry import all_commands
+import raftkv.server.commands  # noqa: F401 -- fills the table
+from raftkv.commands.registry import TABLE, all_commands
 from raftkv.errors import InvariantError
-from raftkv.machine.batch import PLAIN, TICK, VERSION, WATCH, Group, groups, header, plain, stamp_of
+from raftkv.machine.batch import ORDER, TICK, TXN, VERSION, WATCH, Group, encode_group, header, stamp_of
+from raftkv.machine.image import State, encode_state
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.vocabulary import UNSEEN, version_for
+from raftkv.machine.memory import setting
+from raftkv.machine.modes import modes_group
+from raftkv.machine.parts import order
+from raftkv.machine.receipts import once
+from raftkv.machine.vocabulary import command_need, group_need
+from raftkv.machine.waiting import asking
 from raftkv.protocol.encoder import encode_command, encode_commands
-from raftkv.server.clients import Ticket
-from raftkv.server.clients.tickets import GroupTicket
-from raftkv.server.writes.proposer import version_of
-from tests.unit.json_nodes import Node
+from raftkv.versions import LATEST
+from tests.golden import write
+from tests.unit.json_nodes import Node, words_of
+
+EXTEND = "a4e8783852e6b949f9ef3a97212805108459a890"
+EXTEND_OF_REDIS_PY_8_2 = "f335028e570b0f7f958d558097d9857b8dd9b09b"
 
 
-def test_only_what_is_new_needs_the_new_version():
-    assert version_for([]) == 1
-    assert version_for([[b"SET", b"a", b"1"], [b"get", b"a"], [b"HgEt", b"a", b"b"]]) == 1
-    for spelling in (b"SETBIT", b"setbit", b"SetBit"):
-        assert version_for([[b"SET", b"a", b"1"], [spelling, b"a", b"0", b"1"]]) == 2
-    assert version_for([[b"SETBIT", b"a", b"0", b"1"], [b"json.set", b"a", b"$", b"1"]]) == 3
+def need(line):
+    return command_need(words_of(line)).version
 
 
-def test_locks_of_redis_py_need_no_new_version():
-    assert version_for([[b"EVALSHA", b"c3f8721cbb97f72bc19e972846bd7aaf91901658", b"1", b"lock", b"token"]]) == 1
-    assert version_for([[b"SCRIPT", b"LOAD", b"return 1"]]) == version_for([[b"EVAL", b"return 1", b"0"]]) == 2
+def test_a_command_needs_its_declared_version_in_any_spelling():
+    assert [need(line) for line in ("SET a 1", "HgEt a b", "NO-SUCH-COMMAND", "OBJECT ENCODING k")] == [1] * 4
+    assert [need(line) for line in ("SETBIT a 0 1", "SetBit", "script load x", "XGROUP nonsense")] == [2] * 4
+    assert command_need(words_of("json.index add a $")) == (3, "JSON.INDEX ADD")
 
 
-def test_keys_are_not_taken_for_commands():
-    words = [b"SETBIT", b"key"]
-    watch = GroupTicket(Group(WATCH, 0, 1, encode_command(words)), [words], 2, lambda *_: None)
-    tick = GroupTicket(Group(TICK, 0, 0, b""), [], 2, lambda *_: None)
-    assert version_of([watch, tick]) == 1
-    in_a_session = GroupTicket(Group(PLAIN, 0, 1, encode_command(words)), [words], 2, lambda *_: None)
-    assert version_of([watch, in_a_session]) == version_of([Ticket([words], None, 0)]) == 2
+def test_no_command_claims_a_version_whose_release_lacks_it():
+    released = json.loads((Path(write.__file__).parent / "commands.json").read_text(encoding="utf-8"))
+    for container in all_commands():
+        for one in (container, *container.subcommands.values()):
+            name = one.full_name
+            if one.scope != "data":
+                continue
+            if name in released["7ed8c9e"]:
+                assert one.version == (2 if one.group == "scripting" or name.startswith("SCRIPT") else 1), name
+            elif name in released["412f4ba"]:
+                assert one.version in {2, 3}, name
+            else:
+                assert one.version >= 4, f"{name} is new: declare the version that brings it"
 
 
-def test_what_nobody_looks_at_is_known_by_name():
-    text = Path(raftkv.fast.__file__).with_name("commands.h").read_text(encoding="utf-8")
-    names = {name.encode() for name in re.findall(r'^    \{"(\w+)", ', text, re.MULTILINE)} - {b"PING"}
-    assert len(names) > 40
-    assert {name for name in names if version_for([[name]]) > 1} == UNSEEN
+def test_only_lock_calls_that_both_implementations_run_alike_pass_in_version_1():
+    assert need("EVALSHA c3f8721cbb97f72bc19e972846bd7aaf91901658 1 lock token") == 1
+    assert need(f"evalsha {EXTEND} 1 lock token 5000 0") == 1
+    for rest in ("1 lock token 1e3 0", "1 lock token 0 1", "1 lock token -5 1", "1 lock token 5000", "0 a b 1 0"):
+        assert need(f"EVALSHA {EXTEND} {rest}") == 2
+    assert need(f"EVALSHA {EXTEND_OF_REDIS_PY_8_2} 1 lock token 5000 0") == 2
 
 
-class Unparsed(Ticket):
-    counts = None
+def test_a_group_needs_the_version_of_its_kind_and_of_its_commands():
+    setbit = words_of("SETBIT key 0 1")
+    assert group_need(Group(WATCH, 0, 1, encode_command(setbit))).version == 1, "these words are keys"
+    assert group_need(Group(TXN, 0, 2, encode_commands([[b"GET", b"k"], setbit]))) == (2, "SETBIT")
+    assert group_need(asking(b"n1/0", 1, 1, 0, 0, words_of("BLPOP q 0"))) == (2, "BLPOP")
+    assert group_need(modes_group([1])).version == 2
+    assert group_need(setting({"maxmemory": "1gb"})) == (3, "a memory setting")
+    assert group_need(order(b"a part of no release")).version == 4
+    assert group_need(Group(ORDER + 100, 0, 0, b"")).version == 4
 
 
-@pytest.mark.skipif(raftkv.fast.FORM != "c", reason="nothing is usual to the Python form")
-def test_usual_commands_that_are_new_need_the_new_version():
-    raw = encode_commands([[b"SET", b"k", b"v"], [b"xadd", b"s", b"*", b"f", b"v"]])
-    found = raftkv.fast.scan(raw, len(raw))
-    assert found is not None
-    unseen, seen = Unparsed([], raw, 0), Unparsed([], raw, 0)
-    unseen.parsed = seen.parsed = None
-    unseen.counts, seen.counts = found[2], {b"SET": 2}
-    assert (version_of([seen]), version_of([seen, unseen])) == (1, 2)
-    [commands] = [StateMachine().examine(group) for group in groups(header(7, 2) + b"".join(plain(0, 2, [raw])))]
-    assert version_of([Ticket(commands, raw, 0)]) == 2
+def test_the_commands_under_an_idempotency_key_count(monkeypatch):
+    group = once(b"u", b"n", b"f", [words_of("SET k v")], database=0, proto=2, window_ms=1, room=1)
+    assert group_need(group) == (3, "an idempotency key")
+    monkeypatch.setitem(TABLE, b"SET", replace(TABLE[b"SET"], version=5))
+    assert group_need(group) == (5, "SET")
+
+
+def at_version(*versions):
+    machine = StateMachine()
+    for index, version in enumerate(versions, 1):
+        machine.apply(index, header(index, version) + encode_group(Group(TICK, 0, 0, b"")))
+    return machine
+
+
+def test_the_cluster_version_is_the_highest_of_any_entry():
+    assert [at_version(*versions).cluster_version for versions in ((), (1, 3, 2), (4, 1))] == [1, 3, 4]
+
+
+@pytest.mark.parametrize(("version", "state_format"), [(1, 2), (2, 4), (3, 5), (4, 6)])
+def test_a_snapshot_keeps_the_version_in_a_format_that_its_releases_read(version, state_format):
+    dumped = b"".join(at_version(version).dump())
+    assert write.state_version(dumped) == state_format
+    other = StateMachine()
+    other.load([dumped])
+    assert other.cluster_version == version
+
+
+@pytest.mark.parametrize(
+    ("name", "version"),
+    [("1", 1), ("2", 1), ("2-keys-2-streams", 2), ("2-keys-3", 3), ("3", 2), ("4", 2), ("5", 3), ("5-memory", 3)],
+)
+def test_a_snapshot_of_a_release_implies_the_version_of_what_it_holds(name, version):
+    path = Path(write.__file__).parent / f"snapshot-1-state-{name}"
+    assert write.load_snapshot(str(path)).machine.cluster_version == version
+
+
+def test_a_new_part_is_never_written_in_a_format_whose_readers_would_drop_it():
+    assert write.state_version(encode_state(State(0, 1, 1, [], [], 0, parts={b"new": b"x"}))) == 6
+
+
+def test_a_snapshot_of_a_later_cluster_version_is_refused():
+    with pytest.raises(InvariantError, match="upgrade it"):
+        StateMachine().load([encode_state(State(0, 1, 1, [], [], 0, cluster_version=LATEST + 1))])
 
 
 def test_a_later_version_is_refused():
@@ -75,13 +126,8 @@ def test_a_later_version_is_refused():
 
 def test_only_commands_that_came_later_need_version_3():
     logged = [one for one in all_commands() if any(sub.scope == "data" for sub in (one, *one.subcommands.values()))]
-    later = {one.name for one in logged if one.group != "json" and version_for([[one.name.encode()]]) > 2}
+    later = {one.name for one in logged if one.group != "json" and one.version > 2}
     assert later == {"CLEAR", "DELETE", "RAFT.AS"}, "scripts in older entries must not know a new one: see below"
-
-
-@pytest.mark.parametrize("argument", [b"json.gz", b'{"task":"json.dumps"}', b"[json.null]"])
-def test_data_that_looks_like_a_json_command_stops_no_older_node(argument):
-    assert version_for([[b"EVAL", b"return 1", b"0", argument]]) == 2
 
 
 def called(function: str, line: str, node: Node):
@@ -117,4 +163,4 @@ def test_a_script_gets_the_same_errors_without_the_commands_of_a_server(monkeypa
 @pytest.mark.soak
 def test_an_endless_script_is_stopped_where_older_nodes_stop_it():
     endless = "while true do for i=1,10 do redis.acl_check_cmd('get') end redis.call('incr','n') end"
-    assert Node().apply(["EVAL", endless, 0], "GET n")[1] == b"1034922"
+    assert Node().apply(["EVAL", endless, 0], "GET n", version=2)[1] == b"1034922"

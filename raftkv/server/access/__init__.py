@@ -3,10 +3,9 @@
 from raftkv.server.access.beginning import Beginning, begin
 from raftkv.server.access.files import read_acl_file, write_acl_file
 from raftkv.server.access.guard import Guard, signature
-from raftkv.server.access.registrar import KNOWS_USERS, Edit, Registrar
+from raftkv.server.access.registrar import Edit, Registrar
 
 __all__ = [
-    "KNOWS_USERS",
     "Beginning",
     "Edit",
     "Guard",

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from raftkv.access.users import User
 from raftkv.consensus.node import RaftNode
-from raftkv.errors import AuthError, CommandError, PartialError, RaftKVError
+from raftkv.errors import AuthError, PartialError, RaftKVError
 from raftkv.machine.users import Roster, Users, change_group
 from raftkv.server.access.beginning import ADMIN, Beginning
 from raftkv.server.access.files import COPY, write_copy
@@ -23,9 +23,8 @@ from raftkv.server.access.guard import Guard
 from raftkv.server.clients import Client, GroupTicket, Ticket, completed
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import PeerCalls
+from raftkv.versions import V3
 
-KNOWS_USERS: Final = "users"
-"""What a member says of itself that can apply a change of users."""
 AGAIN_S: Final = 1.0
 """Between two attempts at what has to succeed in the end."""
 LINK_S: Final = 2.0
@@ -183,7 +182,6 @@ class Registrar:
                 await _ended(self.catch_up)
                 if edit is None and not self._founders:
                     return 0
-                self.check_versions("a change of users")
                 seen = self._known
                 users = await asyncio.to_thread(edit or dict, seen.users | self._founders)
                 if not (users or seen.revision):  # no reason to leave the formats of older versions
@@ -199,20 +197,9 @@ class Registrar:
             raise result
         return int(result)
 
-    def older_members(self) -> list[str]:
-        """Those that are known to be of a version without users, and so without log entries of version 3."""
-        known = self._raft.links.info
-        return [peer for peer in self._raft.status().peers if peer in known and KNOWS_USERS not in known[peer].speaks]
-
-    def check_versions(self, what: str) -> None:
-        """Raise CommandError if there are any."""
-        old = self.older_members()
-        if old:
-            raise CommandError(f"{', '.join(old)} would stop at {what}: upgrade all members first")
-
     async def _confirmed(self, peer: str, index: int) -> None:
         async with asyncio.timeout(LINK_S):
-            while not self._raft.speaks(peer, KNOWS_USERS):
+            while not self._raft.supports(peer, V3):
                 self._linked.clear()
                 await self._linked.wait()
         await _ended(lambda done: self._calls.ask(peer, "users", index, lambda _, error: done(error)))

@@ -3,11 +3,10 @@
 from raftkv.server.analytics.estimates import Estimate
 from raftkv.server.analytics.histories import Usage, suggest_ttl
 from raftkv.server.analytics.sampler import Sampler
-from raftkv.server.analytics.survey import ANALYTICS, ANALYTICS_MARK, Question, Report, Survey
+from raftkv.server.analytics.survey import ANALYTICS_MARK, Question, Report, Survey
 from raftkv.server.analytics.windows import RANKED_MAX, Ranking
 
 __all__ = [
-    "ANALYTICS",
     "ANALYTICS_MARK",
     "RANKED_MAX",
     "Estimate",

@@ -14,11 +14,10 @@ from raftkv.server.analytics.anomalies import LEARNING_S, Anomaly, anomalies
 from raftkv.server.analytics.histories import Usage
 from raftkv.server.analytics.sampler import Sampler, short_name
 from raftkv.server.analytics.windows import Ranking
+from raftkv.versions import V3
 
 ANALYTICS_MARK: Final = b"K"
 """Begins each message, as :data:`raftkv.server.writes.CALL_MARK` does those of another kind."""
-ANALYTICS: Final = "analytics"
-"""What a node that understands such messages says of itself; an older one would end the link."""
 PATIENCE_S: Final = 1.0
 
 
@@ -71,7 +70,7 @@ class Survey:
         awaited = self._asked[number] = {
             peer: asyncio.get_running_loop().create_future()
             for peer in reports
-            if raft.speaks(peer, ANALYTICS) and raft.send_application(peer, data)
+            if raft.supports(peer, V3) and raft.send_application(peer, data)
         }
         try:
             reports[raft.me.node_id] = self._report(question)

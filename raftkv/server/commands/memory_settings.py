@@ -56,5 +56,4 @@ async def share(node: Node, values: dict[str, str]) -> None:
 
     await completed(node.replicator.read_barrier)
     if not changes_nothing(node, values):
-        node.registrar.check_versions("a setting of memory")
         await completed(partial(await_applied, int(str(await completed(submit)))))

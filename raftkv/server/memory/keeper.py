@@ -19,11 +19,10 @@ from raftkv.machine.memory import Memory
 from raftkv.server.memory.budget import Budget
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import Preface, Proposer, Ticker
+from raftkv.versions import V3
 
 MEMORY_MARK: Final = b"M"
 """Begins each report."""
-MEMORY_REPORTS: Final = "memory"
-"""A member that understands them says so when it greets."""
 ELEMENTS_A_STEP: Final = 20_000
 """Of large values that have changed, so many are weighed ten times a second."""
 WARN_AGAIN_S: Final = 60.0
@@ -112,7 +111,7 @@ class MemoryKeeper:
     def _leads(self) -> bool:
         """And has applied all that former leaders did: until then, its figures are of the past."""
         core = self._raft.replica.core
-        return core.is_leader and core.log.term_at(core.applied) == core.term
+        return core.is_leader and core.log.term_at(core.applied) == core.term and self._proposer.version >= V3
 
     def preface(self, entry_bytes: int) -> Preface | None:
         return self._budget.orders(self._now_ms, entry_bytes) if self._leads else None
@@ -137,7 +136,7 @@ class MemoryKeeper:
         reads = {number: one.ledger.take_reads() for number, one in self._budget.usages.items() if one.ledger}
         data = MEMORY_MARK + msgspec.msgpack.encode(_Report(self._budget.own_limit, self._memory.revision, reads))
         for peer in list(self._raft.links.info):
-            if self._raft.speaks(peer, MEMORY_REPORTS):
+            if self._raft.supports(peer, V3):
                 self._raft.send_application(peer, data)
 
     def on_message(self, peer: str, data: bytes) -> None:

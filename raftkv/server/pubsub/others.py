@@ -21,11 +21,10 @@ import msgspec
 from raftkv.errors import ProtocolError
 from raftkv.server.clients import CHANNEL, Kind
 from raftkv.server.pubsub.names import KINDS, Names
+from raftkv.versions import V3
 
 CHANNELS_MARK: Final = b"P"
 """Begins each message, as :data:`raftkv.server.writes.CALL_MARK` does those of another kind."""
-CHANNELS: Final = "channels"
-"""What a node that understands such messages says of itself; an older one would end the link."""
 PATIENCE_S: Final = 1.0
 
 
@@ -64,8 +63,8 @@ _encode = msgspec.msgpack.Encoder().encode
 class Links(Protocol):
     """The way to other nodes."""
 
-    def speaks(self, peer: str, what: str) -> bool:
-        """Whether it can be reached, and understands this."""
+    def supports(self, peer: str, version: int) -> bool:
+        """Whether it can be reached, and supports that cluster version."""
         ...
 
     def send_application(self, peer: str, data: bytes) -> bool: ...
@@ -114,7 +113,7 @@ class Others:
 
     def tell(self, counts: list[tuple[int, bytes, int]], heard: Callable[[], None] | None = None) -> None:
         """Tell of changes. ``heard`` is called when all who can be reached have heard of them; maybe at once."""
-        peers = [peer for peer in self._peers() if self._links.speaks(peer, CHANNELS)]
+        peers = [peer for peer in self._peers() if self._links.supports(peer, V3)]
         number = 0
         if heard is not None and peers:
             self._number = number = self._number + 1
@@ -143,7 +142,7 @@ class Others:
             self._names.pop(peer, None)
             for number in list(self._waiting):
                 self._confirmed(number, peer)
-        elif self._links.speaks(peer, CHANNELS):
+        elif self._links.supports(peer, V3):
             self._send(peer, News(self.own(), complete=True, wants=True))
 
     def on_message(self, peer: str, data: bytes) -> None:

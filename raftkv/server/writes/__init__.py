@@ -1,17 +1,18 @@
 """From a client's write to a log entry, on the leader or by way of it."""
 
 from raftkv.server.writes.calls import CALL_MARK, EVENTUAL_MARK, PeerCalls
+from raftkv.server.writes.cluster_version import ClusterVersion
 from raftkv.server.writes.forwarding import Forwarder
 from raftkv.server.writes.leader_time import LeaderTime
-from raftkv.server.writes.parting import PARTING, PARTS_S, Partings
+from raftkv.server.writes.parting import PARTS_S, Partings
 from raftkv.server.writes.proposer import Governor, Preface, Proposer, digest_group, tick_group
 from raftkv.server.writes.ticking import Ticker
 
 __all__ = [
     "CALL_MARK",
     "EVENTUAL_MARK",
-    "PARTING",
     "PARTS_S",
+    "ClusterVersion",
     "Forwarder",
     "Governor",
     "LeaderTime",

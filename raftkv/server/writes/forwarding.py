@@ -39,7 +39,8 @@ from raftkv.protocol.replies import NIL_ARRAY, Raw, Reply
 from raftkv.protocol.sizes import exceeds
 from raftkv.server.clients import Accounting, GroupTicket, Ticket
 from raftkv.server.telemetry import Metrics
-from raftkv.server.writes.proposer import Proposer, too_large, version_of
+from raftkv.server.writes.cluster_version import Held
+from raftkv.server.writes.proposer import Proposer, too_large
 
 HELD_MAX: Final = 100_000
 """Tickets waiting for a leader at one node; one more is refused as busy."""
@@ -126,6 +127,8 @@ class Forwarder:
         """Tickets without a leader, and until when they may wait."""
         self._sent: dict[int, _Sent] = {}
         self._answers: dict[str, list[_Answer]] = {}
+        self.forwardable: Callable[[str, Held], Held] = lambda _leader, held: held
+        """Refuses what a leader of an older release must not get."""
 
     # ------------------------------------------------------------ out
     def submit(self, ticket: Ticket) -> None:
@@ -182,7 +185,7 @@ class Forwarder:
             for ticket, _ in held:
                 self._proposer.add(ticket)
         elif leader and leader != self._raft.me.node_id and self._raft.links.both_ways(leader):
-            self._send(leader, held)
+            self._send(leader, self.forwardable(leader, held))
         else:
             self._held = held
 
@@ -215,7 +218,7 @@ class Forwarder:
                 return
 
     def _send_parcel(self, leader: str, tickets: list[tuple[Ticket, float]]) -> bool:
-        numbers, protos, parts = [], [], [header(0, version_of([ticket for ticket, _ in tickets]))]
+        numbers, protos, parts = [], [], [header(0)]
         now = self._clock.monotonic()
         deadline = now + self._request_s + GRACE_S
         sent: dict[int, _Sent] = {}

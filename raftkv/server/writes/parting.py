@@ -14,8 +14,6 @@ from typing import Any, Final, Protocol
 
 from raftkv.clock import Clock
 
-PARTING: Final = "parting"
-"""What a node says of itself that can be asked."""
 PARTS_S: Final = 5.0
 """A member that has parted takes writes again after so long: it was not removed after all."""
 COUNTS_S: Final = 2.0

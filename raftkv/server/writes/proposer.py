@@ -7,20 +7,22 @@ each follower, one apply. That is where the throughput comes from (architecture 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Final, Protocol, TypeAlias
 
 from raftkv.clock import Clock
 from raftkv.consensus.messages import ENTRY_BYTES_MAX
 from raftkv.errors import BusyError, RaftKVError
 from raftkv.machine.answers import Apart
-from raftkv.machine.batch import ALARM, DIGEST, TICK, TXN, WAITING, Group, encode_group, header, plain
+from raftkv.machine.batch import ALARM, DIGEST, TICK, Group, encode_group, header, plain
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.vocabulary import GROUP_VERSIONS, UNSEEN, version_for
 from raftkv.protocol.encoder import encode_commands
 from raftkv.replicator import Replicator
 from raftkv.server.clients import Accounting, GroupTicket, Ticket, answer_apart
 from raftkv.server.telemetry import Metrics
+from raftkv.server.writes.cluster_version import ClusterVersion
+from raftkv.server.writes.screening import screen, unscreened
+from raftkv.versions import LATEST, V1
 
 ENTRIES_IN_FLIGHT: Final = 1
 """Entries proposed and not applied; what comes meanwhile waits and forms the next. More gives smaller entries."""
@@ -77,7 +79,8 @@ class Proposer:
         self._in_flight = self._in_flight_bytes = 0
         self._scheduled = False
         self.governor: Governor | None = None
-        self.all_read_version_3: Callable[[], bool] = lambda: False
+        self.versions: ClusterVersion | None = None
+        """Without it, entries carry the latest version and no request is refused."""
 
     def add(self, ticket: Ticket) -> None:
         """Queue a ticket. It fails, definitely not done, when it is too large or too much is waiting already."""
@@ -104,6 +107,9 @@ class Proposer:
         )
 
     def _flush(self) -> None:
+        if self._waiting and self.versions is not None and not self.versions.is_settled:
+            self.versions.settle(self._settled)
+            return
         self._scheduled = False
         while self._waiting and (
             self._in_flight < ENTRIES_IN_FLIGHT
@@ -116,9 +122,24 @@ class Proposer:
         ):
             before = self._waiting_bytes
             tickets = self._take()
-            self._propose(
-                tickets, None if self.governor is None else self.governor.preface(before - self._waiting_bytes)
-            )
+            size = before - self._waiting_bytes
+            if tickets := self._allowed(tickets):
+                self._propose(tickets, None if self.governor is None else self.governor.preface(size))
+
+    def _settled(self, error: RaftKVError | None) -> None:
+        if error is not None and error.code == "CLUSTERDOWN":
+            self._refused(self.take_back())
+        elif error is not None:
+            for ticket in self.take_back():
+                ticket.fail(error)
+        self._call_soon(self._flush)
+
+    def _allowed(self, tickets: list[Ticket]) -> list[Ticket]:
+        """Refuse what needs a higher cluster version, and return the rest."""
+        versions = self.versions
+        if versions is None or (version := versions.current) == LATEST:
+            return tickets
+        return [kept for ticket in tickets if (kept := screen(ticket, version, versions.refusal)) is not None]
 
     @property
     def _full(self) -> bool:
@@ -143,17 +164,20 @@ class Proposer:
         self._waiting_commands -= commands
         return taken
 
-    def header(self, version: int) -> bytes:
-        """Of an entry that is made now. While a disk is full, only version 3 puts back what a waiting client has not got."""
-        if version == GROUP_VERSIONS[WAITING] and self._machine.refusal is not None and self.all_read_version_3():
-            version = 3
-        return header(self._clock.wall_ms(), max(version, self._machine.cluster_version))
+    @property
+    def version(self) -> int:
+        """The cluster version of the next entry. A :class:`Governor` must not put groups there that need more."""
+        return LATEST if self.versions is None else self.versions.current
+
+    def header(self, least: int = V1) -> bytes:
+        """The header of an entry that is proposed now, under the cluster version or under ``least`` if that is higher."""
+        return header(self._clock.wall_ms(), max(least, LATEST if self.versions is None else self.versions.stamp()))
 
     def _propose(self, tickets: list[Ticket], preface: Preface | None) -> None:
         if preface is not None:
             (first, *others), done = preface
             tickets = [_Own(first, done), *map(_Own, others), *tickets]
-        parts = [self.header(version_of(tickets))]
+        parts = [self.header()]
         owners: list[list[Ticket]] = []
         run: list[Ticket] = []
         for ticket in tickets:
@@ -194,7 +218,7 @@ class Proposer:
             if error.definite and error.code == "CLUSTERDOWN":
                 while isinstance(tickets[0], _Own):
                     tickets.pop(0).fail(error)
-                self._refused(tickets)
+                self._refused([unscreened(ticket) for ticket in tickets])
             else:
                 for ticket in tickets:
                     ticket.fail(error)
@@ -232,15 +256,6 @@ class _Answer:
 
     def __call__(self, results: object, error: RaftKVError | None) -> None:
         self._proposer.applied(self._owners, self._entry, self._started, results, error)
-
-
-def version_of(tickets: Sequence[Ticket]) -> int:
-    """Of an entry of these. Into the usual commands nobody has looked: what is known of them is which there are."""
-    least = max([GROUP_VERSIONS.get(one.group.kind, 1) for one in tickets if one.group is not None], default=1)
-    if any(one.parsed is None and one.counts is not None and not UNSEEN.isdisjoint(one.counts) for one in tickets):
-        least = max(least, 2)
-    looked_at = [one for one in tickets if one.parsed and (one.group is None or one.group.kind <= TXN)]
-    return max(least, version_for(argv for one in looked_at for argv in one.commands)) if looked_at else least
 
 
 def _close(run: list[Ticket], parts: list[bytes], owners: list[list[Ticket]]) -> None:

@@ -1,0 +1,155 @@
+"""Decides which cluster version new log entries carry, and raises it.
+
+The cluster version is the highest version of any applied entry (:mod:`raftkv.versions`), so it is replicated with the log
+and needs no member to be up once it has risen. Members announce in the link handshake which version they support and how
+high they let the cluster go (``max_cluster_version``). The leader stamps its entries with the lowest of these.
+
+A member that is down holds the version where it is, because it may come back with another release. The exception is a
+member that has never connected: it has no data that an upgrade could strand, and a new cluster must be usable as soon as a
+majority is up. If it turns out to be too old, the handshake refuses it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final, NamedTuple, TypeAlias
+
+from raftkv.consensus.node import RaftNode
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.machine.machine import StateMachine
+from raftkv.machine.vocabulary import Need
+from raftkv.replicator import Applied
+from raftkv.server.clients import Ticket
+from raftkv.server.telemetry import Logger
+from raftkv.server.writes.screening import screen
+from raftkv.versions import LATEST, V1, V4
+
+UNKNOWN: Final = 0
+"""In place of the version of a member that has not connected since this process started."""
+Held: TypeAlias = deque[tuple[Ticket, float]]
+"""Tickets on their way to the leader, each with its deadline."""
+
+
+class MemberVersion(NamedTuple):
+    """What one member announced."""
+
+    node_id: str
+    supported: int
+    limit: int
+    """The highest cluster version that it agrees to: ``supported``, or less by its ``max_cluster_version``."""
+    connected: bool
+
+
+class ClusterVersion:
+    """One node's view of the cluster version and of the members that hold it back."""
+
+    def __init__(self, raft: RaftNode, machine: StateMachine, log: Logger) -> None:
+        self._raft = raft
+        self._machine = machine
+        self._log = log
+        self._stamped = (0, V1)
+        """Term and version of the last entry made here: within a term, versions never go down."""
+        self._raising = False
+        self._reported = machine.cluster_version
+        raft.links.cluster_version = lambda: machine.cluster_version
+
+    # ------------------------------------------------------------ members
+    def _members(self) -> list[MemberVersion]:
+        """All that have a say, learners included."""
+        me, links = self._raft.me, self._raft.links
+        found = [MemberVersion(me.node_id, me.version, me.version_limit, connected=True)]
+        for member in self._raft.replica.membership.latest.members:
+            if member.node_id == me.node_id:
+                continue
+            info = links.info.get(member.node_id)
+            supported, limit = (UNKNOWN, UNKNOWN) if info is None else (info.version, info.version_limit)
+            if member.disk:
+                found.append(MemberVersion(member.node_id, supported, limit, links.linked(member.node_id)))
+            elif supported != UNKNOWN:  # its first handshake is through, and the link is about to stand
+                found.append(MemberVersion(member.node_id, supported, limit, connected=True))
+        return found
+
+    def _agreed(self) -> int:
+        return min(one.limit if one.connected else V1 for one in self._members())
+
+    # ------------------------------------------------------------ the leader
+    @property
+    def current(self) -> int:
+        """The version of an entry that is made now."""
+        if self._machine.cluster_version == LATEST:
+            return LATEST
+        term, stamped = self._stamped
+        return max(self._machine.cluster_version, self._agreed(), stamped if term == self._term else V1)
+
+    def stamp(self) -> int:
+        """:attr:`current`, for an entry that is about to be proposed."""
+        version = self.current
+        self._stamped = (self._term, version)
+        return version
+
+    @property
+    def _term(self) -> int:
+        return self._raft.replica.core.term
+
+    @property
+    def is_settled(self) -> bool:
+        """False while entries of earlier terms, which may carry a higher version, wait to be applied."""
+        core = self._raft.replica.core
+        return self.current == LATEST or not core.is_leader or core.log.term_at(core.applied) == core.term
+
+    def settle(self, done: Callable[[RaftKVError | None], None]) -> None:
+        """Call ``done`` once the entries of earlier terms are applied, or with the reason why they are not."""
+        self._raft.read_barrier(lambda _now_ms, error: done(error))
+
+    def step(self, tick: Callable[[Applied], None]) -> None:
+        """Called periodically. ``tick`` proposes an empty entry, which raises the version of an idle cluster."""
+        version = self._machine.cluster_version
+        if version != self._reported:
+            self._reported = version
+            self._log.info("cluster version", version=version)
+            self._raft.links.drop_older()
+        if self._raft.is_leader and not self._raising and self.current > version:
+            self._raising = True
+            tick(self._ticked)
+
+    def _ticked(self, _result: object, _error: RaftKVError | None) -> None:
+        self._raising = False
+
+    def refusal(self, need: Need) -> CommandError:
+        """The answer to a request that needs more than :attr:`current`."""
+        return _refusal(need, [one for one in self._members() if one.limit < need.version or not one.connected])
+
+    # ------------------------------------------------------------ a follower of an older leader
+    def forwardable(self, leader: str, held: Held) -> Held:
+        """Refuse those of the tickets that must not be forwarded to ``leader``, and return the rest.
+
+        From version 4 on a leader checks requests itself. An earlier one logs whatever it gets, so the follower refuses
+        what a member is known not to accept.
+        """
+        if self._machine.cluster_version >= V4 or self._raft.supports(leader, V4):
+            return held
+        known = [one for one in self._members() if one.limit != UNKNOWN]
+        version = max(self._machine.cluster_version, min(one.limit for one in known))
+
+        def refusal(need: Need) -> CommandError:
+            return _refusal(need, [one for one in known if one.limit < need.version])
+
+        return deque((kept, until) for ticket, until in held if (kept := screen(ticket, version, refusal)) is not None)
+
+
+def _refusal(need: Need, members: list[MemberVersion]) -> CommandError:
+    causes, remedies = [], []
+    for one in members:
+        if UNKNOWN < one.supported < need.version:
+            causes.append(f"{one.node_id} supports only {one.supported}")
+            remedies.append(f"Upgrade {one.node_id}.")
+        elif UNKNOWN < one.limit < need.version:
+            causes.append(f"{one.node_id} has max_cluster_version {one.limit}")
+            remedies.append(f"Raise that setting on {one.node_id}.")
+        else:
+            causes.append(f"{one.node_id} is down and may run an older release")
+            remedies.append(f"Upgrade and start {one.node_id}, or remove it.")
+    return CommandError(
+        f"{need.feature} needs cluster version {need.version}; {', '.join(causes)}. Nothing was done. {' '.join(remedies)}"
+    )
