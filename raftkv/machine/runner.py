@@ -98,18 +98,19 @@ class Runner:
     def run_together(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         """The same of commands that nothing comes between, also where a script among them has others run."""
         serve, self.serve = self.serve, None
-        if not self.observers:
-            replies = self._run(context, commands)
-        else:
-            replies = []
+        try:
+            if not self.observers or context.keyspace.local:  # a local read changes nothing
+                return self._run(context, commands)
+            replies: list[Reply] = []
             for argv in commands:
                 for one in self.observers:
                     one.begin()
                 replies += self._run(context, (argv,))
                 for one in self.observers:
                     one.end(context, argv)
-        self.serve = serve
-        return replies
+            return replies
+        finally:
+            self.serve = serve  # the node survives a read that raises
 
     def _run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         replies: list[Reply] = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
@@ -15,7 +16,7 @@ from raftkv import __version__, fast
 from raftkv.clock import Clock, work_of_this_thread
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
-from raftkv.errors import RaftKVError
+from raftkv.errors import ProtocolError, RaftKVError
 from raftkv.replicator import Applied
 from raftkv.server.access import Beginning, Guard, Registrar
 from raftkv.server.analytics import ANALYTICS_MARK, Survey
@@ -37,6 +38,8 @@ from raftkv.server.telemetry import (
     Slowlog,
     Statistics,
     clients_possible,
+    contain,
+    containment,
     logs,
     read_process_usage,
 )
@@ -58,7 +61,7 @@ from raftkv.server.writes import (
 from raftkv.versions import V3
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from raftkv.server.eventual import EventualDatabases, Saved
     from raftkv.store.keyspace import Database
@@ -198,6 +201,9 @@ class ServerNode:
     async def start(self, door: Door, http: HttpServer) -> None:
         """Join the others, and serve at ``door`` and ``http``. Raises OSError when the peers' address is taken."""
         settings = self.settings
+        containment.enable(self.raft.halt)
+        self.raft.on_link = [contain("peer")(one) for one in self.raft.on_link]  # the replica calls them
+        self.raft.on_leader_change = [contain("peer")(one) for one in self.raft.on_leader_change]
         await self.raft.start(work_of_this_thread())
         if self.eventual is not None:
             self.eventual.start()
@@ -259,27 +265,32 @@ class ServerNode:
     def _housekeep(self) -> None:
         self._housekeeper = self._loop.call_later(HOUSEKEEPING_S, self._housekeep)
         self.now = now = self.clock.monotonic()
-        self.forwarder.sweep()
-        self.calls.sweep()
-        self.saves.step()
-        self.metrics.sample(now)
-        self.account.sampler.step(now)
-        self.backups.sweep()
-        self.replicas.sweep()
+        for step in self._housekeeping_steps(now):
+            with contain("housekeeping"):
+                step()
+
+    def _housekeeping_steps(self, now: float) -> Iterator[Callable[[], object]]:
+        yield self.forwarder.sweep
+        yield self.calls.sweep
+        yield self.saves.step
+        yield partial(self.metrics.sample, now)
+        yield partial(self.account.sampler.step, now)
+        yield self.backups.sweep
+        yield self.replicas.sweep
         if self.archiver is not None:
-            self.archiver.step()
-        self.routing.release_paused(now)
-        self._close_idle(now)
-        self._care.look_at_syncs(now)
-        self._replay.step()
-        self.registrar.step()
-        self._versions.step(self._ticker.tick)
-        self._ticker.step()
-        self._keeper.step()
-        self._waiting.step()
-        self.feed.step(now)
+            yield self.archiver.step
+        yield partial(self.routing.release_paused, now)
+        yield partial(self._close_idle, now)
+        yield partial(self._care.look_at_syncs, now)
+        yield self._replay.step
+        yield self.registrar.step
+        yield partial(self._versions.step, self._ticker.tick)
+        yield self._ticker.step
+        yield self._keeper.step
+        yield self._waiting.step
+        yield partial(self.feed.step, now)
         if self.eventual is not None:
-            self.eventual.step(now)
+            yield partial(self.eventual.step, now)
 
     def _close_idle(self, now: float) -> None:
         limit_s = self.settings.timeout
@@ -321,16 +332,27 @@ class ServerNode:
                 client.close()  # it comes again, by the way that is right now
 
     # ------------------------------------------------------------ events
-    def on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """A callback raised: somebody may wait for ever for what it was to do, so the node must not look healthy."""
+    def on_loop_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """A callback raised outside every boundary. It may have owed any client a reply, so waiting clients are closed."""
         error = context.get("exception")
         if isinstance(error, OSError | None):  # a connection that broke in a way of its own
             self.log.warning("event loop", message=str(context.get("message")), error=repr(error))
             return
-        loop.default_exception_handler(context)
-        self.raft.halt(f"a callback of the event loop raised {error!r}")
+        containment.handle("callback", error)
+        for client in self.clients:
+            if client.is_owed():
+                client.close()
 
     def _on_application(self, peer: str, data: bytes) -> None:
+        try:
+            self._dispatch(peer, data)
+        except ProtocolError:
+            raise  # ends the link
+        except Exception as error:  # noqa: BLE001 -- the link also carries Raft's messages, so it stays
+            containment.handle("peer", error)
+            self._loop.call_soon(self.waiters.ask_all)  # other requests time out; a blocking pop would not
+
+    def _dispatch(self, peer: str, data: bytes) -> None:
         if data[:1] == CALL_MARK:
             self.calls.on_message(peer, data)
         elif data[:1] == CHANNELS_MARK:

@@ -16,6 +16,7 @@ from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push, Reply
 from raftkv.server.clients import CHANNEL, Caching, Client, ClientRegistry
+from raftkv.server.telemetry import contain, containment
 
 INVALIDATE: Final = b"__redis__:invalidate"
 """The channel on which a connection of RESP2 hears what another one shall forget."""
@@ -85,18 +86,23 @@ class Tracking:
     # ------------------------------------------------------------ what changes
     def changed(self, _database: int, key: bytes) -> None:
         """An entry of the log has changed ``key``. Databases are not told apart, as in Redis."""
-        for client in self._readers.pop(key, ()):
-            self._forget(client, key)
-        for client, prefixes in self._broadcast.items():
-            if key.startswith(prefixes):
+        try:
+            for client in self._readers.pop(key, ()):
                 self._forget(client, key)
+            for client, prefixes in self._broadcast.items():
+                if key.startswith(prefixes):
+                    self._forget(client, key)
+        except Exception as error:  # noqa: BLE001 -- must not reach apply, and no cache may miss the change
+            containment.handle("listener", error)
+            self.replaced()
 
     def replaced(self) -> None:
         """All data is another, or this node does not hear of changes any more."""
         self._readers.clear()
         for client in self.clients:
-            self._plan(client)
-            self._pending[client] = None
+            with contain("listener", self.clients[client].close):
+                self._plan(client)
+                self._pending[client] = None
 
     def _forget(self, client: int, key: bytes) -> None:
         if client in self.clients:
@@ -115,7 +121,9 @@ class Tracking:
     def _tell(self) -> None:
         pending, self._pending = self._pending, {}
         for number, keys in pending.items():
-            self._send(self.clients[number], None if keys is None else list(keys))
+            client = self.clients[number]
+            with contain("listener", client.close):  # a client drops its cache with its connection
+                self._send(client, None if keys is None else list(keys))
 
     def _send(self, client: Client, keys: Reply) -> None:
         redirect = client.tracking.redirect if client.tracking is not None else 0

@@ -8,6 +8,7 @@ Waiting is always for a condition, with a deadline. The nodes' logs are shown wi
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -65,6 +66,16 @@ def make_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cal
     finally:
         for cluster in made:
             end(cluster)
+    for cluster in made:
+        assert_no_internal_errors(cluster)
+
+
+def assert_no_internal_errors(cluster: Cluster) -> None:
+    """A node survives such a bug, so a test could pass over it. Patched nodes and failed applies may be intended."""
+    for member in cluster.members if not cluster.patches else ():
+        log = member.log.read_text(errors="replace") if member.log.exists() else ""
+        found = re.search(r"internal error where=(?!apply).*(\n    .*)*", log)
+        assert found is None, f"{member.log}: {found[0]}"
 
 
 def end(cluster: Cluster) -> None:
@@ -164,6 +175,7 @@ def session_cluster(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pyte
         yield cluster
     finally:
         end(cluster)
+    assert_no_internal_errors(cluster)
 
 
 @pytest.fixture

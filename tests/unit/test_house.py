@@ -96,14 +96,14 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
     "clients": frozenset({"telemetry", "analytics"}),
     "writes": frozenset({"telemetry", "clients"}),
     "access": frozenset({"telemetry", "clients", "writes"}),
-    "reads": frozenset({"clients"}),
+    "reads": frozenset({"telemetry", "clients"}),
     "waits": frozenset({"clients", "writes"}),
     "disk": frozenset({"telemetry", "clients"}),
     "replicas": frozenset({"telemetry", "clients"}),
     "eventual": frozenset({"telemetry", "clients", "writes"}),
-    "pubsub": frozenset({"clients"}),
-    "feed": frozenset({"clients"}),
-    "tracking": frozenset({"clients"}),
+    "pubsub": frozenset({"telemetry", "clients"}),
+    "feed": frozenset({"telemetry", "clients"}),
+    "tracking": frozenset({"telemetry", "clients"}),
     "memory": frozenset({"telemetry", "writes"}),
     "context": frozenset(
         {

@@ -253,7 +253,7 @@ def test_a_fault_of_ours_is_a_500_without_details(node, caplog):
     node.replicator.status = lambda: 1 / 0
     status, body, _ = get(node, "/health")
     assert (status, body) == (500, {"error": "internal error; the log has the details"})
-    assert "http request failed" in caplog.text
+    assert [(one.message, one.fields["where"]) for one in caplog.records] == [("internal error", "http")]
 
 
 def test_a_handler_that_hangs_is_ended(node, monkeypatch):

@@ -24,7 +24,7 @@ from raftkv.errors import AuthError, RaftKVError
 from raftkv.server.access.trail import Refusals, Trail
 from raftkv.server.access.verifier import Verifier
 from raftkv.server.clients import Client, ClientRegistry, Kind, describe_client
-from raftkv.server.telemetry import Metrics
+from raftkv.server.telemetry import Metrics, contain
 
 
 class DeniedError(AuthError):
@@ -130,14 +130,15 @@ class Guard:
         """These are the users now. Those named in ``same`` are who they were, although another node has made them."""
         self.users = {DEFAULT_NAME: DEFAULT, **users}
         for client in self._clients:
-            if client.user in same:
-                _hold_to(client, self.users[client.user])
-            if self.may_stay(client):
-                client.reconsider()
-            elif client.changes_users:
-                client.closing = True  # its own answer still has to be sent
-            else:
-                client.close()
+            with contain("listener", client.close):  # apply calls this
+                if client.user in same:
+                    _hold_to(client, self.users[client.user])
+                if self.may_stay(client):
+                    client.reconsider()
+                elif client.changes_users:
+                    client.closing = True  # its own answer still has to be sent
+                else:
+                    client.close()
 
     def may_stay(self, client: Client) -> bool:
         """Give a client the rights that its user has now. False: its connection has to end."""
@@ -177,6 +178,7 @@ class Guard:
         """A data command as it goes on: a script takes the rights of its user along."""
         return argv if client.rights is None else wrapped(argv, client.rights, b"%b:%d" % (self._mark, client.id))
 
+    @contain("listener")
     def refused_in_script(self, caller: bytes, reason: str, what: bytes) -> None:
         """Every replica hears of it; the caller's notes it."""
         mark, _, number = caller.partition(b":")

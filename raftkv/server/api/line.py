@@ -55,8 +55,8 @@ class Line(asyncio.Transport):
         if len(replies) < len(commands):
             raise ProblemError(
                 "UNKNOWN" if writes else "CLOSED",
-                "the node has ended this request under way: it stops, the user was removed, the client was killed, or "
-                "the reply is above client_output_buffer_limit",
+                "the node has ended this request under way: it stops, the user was removed, the client was killed, "
+                "the reply is above client_output_buffer_limit, or there was an internal error",
             )
         return replies[-1]
 

@@ -35,6 +35,7 @@ STATUSES: Final = {
 """By code. A command's error of any other code is 400."""
 _HEADERS: Final = {401: {"WWW-Authenticate": 'Basic realm="raftkv", charset="UTF-8"'}, 503: {"Retry-After": "1"}}
 _DISCARDED: Final = "Transaction discarded because of: "
+_INTERNAL: Final = "internal error"
 
 
 class Problem(Struct):
@@ -73,4 +74,6 @@ def problem_of(reply: RaftKVError) -> ProblemError:
     if reply.code == "EXECABORT" and reply.message.startswith(_DISCARDED):
         code, _, message = reply.message.removeprefix(_DISCARDED).partition(" ")
         return ProblemError(code, message)
+    if reply.message.startswith(_INTERNAL):  # code ERR would blame the request
+        return ProblemError("INTERNAL", reply.message, definite=reply.code != UnknownOutcomeError.code)
     return ProblemError(reply.code, reply.message)

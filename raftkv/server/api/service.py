@@ -24,12 +24,10 @@ from raftkv.server.api.routes import ROUTES, Route
 from raftkv.server.api.running import log_in, run
 from raftkv.server.connections import Host
 from raftkv.server.http import KEEPALIVE_TIMEOUT_S
-from raftkv.server.telemetry import get_logger
+from raftkv.server.telemetry import internal_errors
 
 _DESCRIPTION: Final = "/openapi.json"
 _PUBLIC: Final = frozenset({"/", "/health", _DESCRIPTION})
-
-log = get_logger("api")
 
 
 class Api(web.Server):
@@ -55,9 +53,9 @@ class Api(web.Server):
             response = await self._answer(request, headers)
         except ProblemError as error:
             response = error.response()
-        except Exception:
-            log.exception("api request failed", method=request.method)
-            response = ProblemError("INTERNAL", "the node's log has the details", definite=False).response()
+        except Exception as error:  # noqa: BLE001 -- ends this request only
+            internal_errors.report("http", error, method=request.method)
+            response = ProblemError("INTERNAL", "internal error; see the server log", definite=False).response()
         response.headers.update(headers)
         if not request.content.is_eof():  # who waits for 100 Continue would have the next request taken for this body
             response.force_close()

@@ -4,6 +4,7 @@ from raftkv.server.clients.accounting import Accounting
 from raftkv.server.clients.awaiting import completed
 from raftkv.server.clients.client import CHANNEL, PATTERN, SHARD, Caching, Client, Kind, Replica
 from raftkv.server.clients.consistency import LINEARIZABLE, LOCAL, Consistency, parse_consistency
+from raftkv.server.clients.observers import ContainedObserver
 from raftkv.server.clients.registry import ClientRegistry, describe_client
 from raftkv.server.clients.singles import Lone, Singles
 from raftkv.server.clients.tickets import GroupTicket, Ticket, answer_apart
@@ -19,6 +20,7 @@ __all__ = [
     "Client",
     "ClientRegistry",
     "Consistency",
+    "ContainedObserver",
     "GroupTicket",
     "Kind",
     "Lone",

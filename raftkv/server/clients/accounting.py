@@ -19,7 +19,7 @@ from raftkv.server.clients.client import Client
 from raftkv.server.clients.monitors import Monitors
 from raftkv.server.clients.singles import Singles
 from raftkv.server.clients.tickets import Ticket
-from raftkv.server.telemetry import CommandStat, Metrics, Slowlog
+from raftkv.server.telemetry import CommandStat, Metrics, Slowlog, contain
 from raftkv.store.keyspace import DATABASES
 
 SLOW_NOTED_MAX: Final = 8
@@ -53,6 +53,7 @@ class Accounting:
                 self._stats[name] = found
         return found
 
+    @contain("listener")
     def tickets(self, tickets: Sequence[Ticket], started: float) -> None:
         """Tickets that started together were answered. Those of other nodes' clients are counted there."""
         seconds = self.monotonic() - started
@@ -95,6 +96,7 @@ class Accounting:
                 sampler.parsed(len(ticket.raw or b""))
             sampler.offer(ticket.database, ticket.commands)
 
+    @contain("listener")
     def transaction(self, database: int, commands: list[Argv]) -> None:
         """The data commands of a transaction that began in ``database`` were run."""
         start = 0
@@ -104,6 +106,7 @@ class Accounting:
                 database, start = int(argv[1]), at + 1
         self.sampler.offer(database, commands[start:])
 
+    @contain("listener")
     def singles(self, singles: Singles, started: float) -> None:
         """Single commands that started together were answered."""
         self._metrics.bytes_out += singles.replied
@@ -137,6 +140,7 @@ class Accounting:
                 self._stat(asked[0], asked).errors += 1
                 self._metrics.error(reply.code)
 
+    @contain("listener")
     def count(self, command: Command, argv: Argv, started: float, value: Reply, client: Client) -> None:
         """A stepped command was answered."""
         seconds = self.monotonic() - started

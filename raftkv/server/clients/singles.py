@@ -14,6 +14,7 @@ from raftkv.machine.answers import Answered, encoded
 from raftkv.machine.runner import Runner
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.clients.client import Client
+from raftkv.server.telemetry import containment
 
 ERROR_ROOM: Final = 1 << 16
 """An error is short."""
@@ -80,12 +81,24 @@ class Singles:
 
     def fail(self, error: RaftKVError) -> None:
         """The same error for all."""
-        for place, row in enumerate(self.rows):
-            self.answer_one(place, encoded(parse_commands(row), [error], self.proto, ERROR_ROOM))
+        for place in range(len(self.rows)):
+            self.fail_one(place, error)
+
+    def fail_one(self, place: int, error: RaftKVError) -> None:
+        """Answer one with an error."""
+        self.answer_one(place, encoded(parse_commands(self.rows[place]), [error], self.proto, ERROR_ROOM))
 
     def _answer(self, seats: list[Seat], replies: list[bytes]) -> None:
         self.replied += sum(map(len, replies))
-        for place, sent in fast.answer(seats, replies):
+        try:
+            unfinished = fast.answer(seats, replies)
+        except Exception as error:  # noqa: BLE001 -- which of the replies were written is unknown
+            containment.handle("reply", error)
+            for seat in seats[: len(replies)]:
+                if seat.owner is not None:
+                    seat.owner.client.close()
+            return
+        for place, sent in unfinished:
             owner: Lone | None = seats[place].owner
             if owner is not None:
                 owner.go_on(replies[place][sent:])

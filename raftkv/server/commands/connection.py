@@ -128,7 +128,7 @@ def _logged_in(context: ServerContext, user: bytes, password: bytes, then: Calla
         if task.cancelled():  # the client has learnt all the same that its password was not recognised
             guard.failed_login(client, user)
         else:
-            task.exception()  # its connection may be gone, and an error that nobody has read would halt the node
+            task.exception()  # its connection may be gone, and an error that nobody has read would count as an internal error
 
     if guard.log_in(client, user, password):
         return then()

@@ -32,12 +32,16 @@ def wait(connection: Turns, command: Command, argv: Argv, patience_ms: int, run:
     client.seat.last_command = command.full_name
 
     def done(answer: Answer | None, error: RaftKVError | None) -> bool:
-        if client.closing or (client.blocked and _has_hung_up(connection)):
+        try:
+            if client.closing or (client.blocked and _has_hung_up(connection)):
+                return False
+            client.blocked, client.waits_with = False, None
+            value = error if answer is None else _reply(answer[client.proto - 2])
+            # Its time is not counted: it was none of work.
+            connection.finish(command, argv, node.clock.monotonic(), value)
+        except Exception as failure:  # noqa: BLE001 -- the reply was not sent, so the element goes back
+            connection.abandon("reply", failure)
             return False
-        client.blocked, client.waits_with = False, None
-        value = error if answer is None else _reply(answer[client.proto - 2])
-        # Its time is not counted: it was none of work.
-        connection.finish(command, argv, node.clock.monotonic(), value)
         connection.resume()
         return True
 

@@ -44,6 +44,7 @@ from raftkv.server.connections.sessions import (
 from raftkv.server.connections.transactions import exec_, watch
 from raftkv.server.connections.turns import PENDING, KeptTicket, PipelineTicket, Turns
 from raftkv.server.context import ServerContext
+from raftkv.server.telemetry import contain
 from raftkv.server.tls import certified_user
 
 _IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QUIT", RUN, ONCE})
@@ -78,7 +79,11 @@ class Connection(Turns):
     # ------------------------------------------------------------ asyncio
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
-        node = self.node
+        with contain("connection", self.transport.abort):
+            self._accept()
+
+    def _accept(self) -> None:
+        node, transport = self.node, self.transport
         raw: socket.socket | None = transport.get_extra_info("socket")
         if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -95,7 +100,7 @@ class Connection(Turns):
             push=self.push,
             buffers=self._buffers,
             is_owed=self.is_owed,
-            reconsider=self._judge,
+            reconsider=self.reconsider,
             certified=certified_user(node.settings, transport) or "",
         )
         self.client.seat.last_interaction = now
@@ -122,8 +127,11 @@ class Connection(Turns):
         client.seat.lane = None
         if client.seat.under_way:
             client.seat.waits = self._blocked = True
-        self._receive(data)
-        self._settle()
+        try:
+            self._receive(data)
+            self._settle()
+        except Exception as error:  # noqa: BLE001 -- the caller reads other clients next
+            self.abandon("connection", error)
 
     def _receive(self, data: bytes) -> None:
         node, client, parser = self.node, self.client, self._parser
@@ -161,21 +169,23 @@ class Connection(Turns):
                 self._lane = self.reader.lane(client.db, client.proto)
             client.seat.lane = self._lane
 
+    @contain("connection")
     def connection_lost(self, _exc: Exception | None) -> None:
-        client = self.client
-        self.node.inlet.remove(client.seat)
+        node, client = self.node, self.client
+        node.inlet.remove(client.seat)
         client.seat.owner = client.seat.lane = None
         self._closed = client.closing = True
         self._backlog.clear()
         if self._task is not None:
             self._task.cancel()
-        self.node.waiters.leave(client.id)
-        self.node.clients.remove(client)
-        self.node.pubsub.forget(client)
-        self.node.feed.forget(client)
+        # A step that fails must not keep the others from releasing what the client holds.
+        with contain("connection"):
+            node.waiters.leave(client.id)
+        for release in (node.clients.remove, node.pubsub.forget, node.feed.forget, node.account.monitors.remove):
+            with contain("connection"):
+                release(client)
         if client.tracking is not None:
-            self.node.tracking.stop(client)
-        self.node.account.monitors.remove(client)
+            node.tracking.stop(client)
 
     def eof_received(self) -> bool:
         """Half-closed: what was sent is still answered (``printf ... | nc``), then the connection ends.
@@ -395,6 +405,10 @@ class Connection(Turns):
                 return False
             node.guard.note(client, error)
             result = error
+        except Exception as error:
+            if self._tickets:  # its reply would overtake theirs
+                raise
+            result = self.command_failed(error)
         if isinstance(result, Awaitable):
             self._blocked = True
             self._task = asyncio.ensure_future(self._finish_later(command, argv, started, result))
@@ -418,8 +432,13 @@ class Connection(Turns):
             value: Reply = await result
         except RaftKVError as error:
             value = error
+        except Exception as error:  # noqa: BLE001 -- ends this connection only
+            value = self.command_failed(error)
         self._task = None
-        self.finish(command, argv, started, value)
+        try:
+            self.finish(command, argv, started, value)
+        except Exception as error:  # noqa: BLE001 -- likewise
+            self.abandon("reply", error)
         self.resume()
 
     # ------------------------------------------------------------ AUTH

@@ -18,6 +18,7 @@ from typing import Final
 from raftkv.fast import Seat, take
 from raftkv.server.clients import Singles
 from raftkv.server.connections.host import Fed, Host
+from raftkv.server.telemetry import containment
 from raftkv.tls.transport import TlsTransport
 
 SOCKETS_MAX: Final = 256
@@ -67,14 +68,21 @@ class Inlet:
     # ------------------------------------------------------------ what they sent
     def _read(self) -> None:
         node = self._node
-        crowds, others = take(
-            self._epoll.poll(0, SOCKETS_MAX), self._seats, node.settings.proto_max_bulk_len, node.now,
-            not node.routing.detour,
-        )  # fmt: skip
+        events = self._epoll.poll(0, SOCKETS_MAX)
+        try:
+            crowds, others = take(
+                events, self._seats, node.settings.proto_max_bulk_len, node.now, not node.routing.detour
+            )
+        except Exception as error:  # noqa: BLE001 -- what was read from these sockets is lost
+            _close([self._seats[socket] for socket, _ in events if socket in self._seats], error)
+            return
         for crowd in crowds:
             _, seats, rows, *_ = crowd
             node.metrics.bytes_in += sum(map(len, rows))
-            seats[0].owner.reader.add_singles(Singles(crowd))
+            try:
+                seats[0].owner.reader.add_singles(Singles(crowd))
+            except Exception as error:  # noqa: BLE001 -- the other sockets' data is read already
+                _close(seats, error)
         for socket, data in others:
             seat = self._seats.get(socket)
             if seat is None:
@@ -83,11 +91,12 @@ class Inlet:
                 self.remove(seat)
                 seat.owner.transport.resume_reading()
             elif data:
-                self._hand_on(seat.owner, data)
+                seat.owner.data_received(data)
 
-    def _hand_on(self, connection: Fed, data: bytes) -> None:
-        try:
-            connection.data_received(data)
-        except Exception as error:  # noqa: BLE001 -- as an event loop does: the others' data is here, too
-            connection.transport.abort()
-            self._loop.call_exception_handler({"message": "a connection could not take its data", "exception": error})
+
+def _close(seats: list[Seat], error: Exception) -> None:
+    """Close the connections of a step that failed for all of them together."""
+    containment.handle("connection", error)
+    for seat in seats:
+        if seat.owner is not None:
+            seat.owner.client.close()

@@ -12,6 +12,7 @@ from typing import Any, Final
 from raftkv.machine.answers import Answered
 from raftkv.server.clients import Client
 from raftkv.server.connections.host import Host
+from raftkv.server.telemetry import Where, contain, containment
 
 HELD_BYTES: Final = 1 << 16
 """Replies are not held back beyond this."""
@@ -42,18 +43,24 @@ class Outlet(asyncio.Protocol):
 
         Those of one turn of the loop leave together: a system call for each subscriber and message is most of the work.
         """
-        held = self._held
-        if held is None:
-            held = self._held = bytearray()
-            asyncio.get_running_loop().call_soon(self._end_of_turn)
-        held += data
-        self.client.seat.clear = False
-        self.node.metrics.bytes_out += len(data)
-        if len(held) > HELD_BYTES:
-            self._let_messages_go()
+        try:
+            held = self._held
+            if held is None:
+                held = self._held = bytearray()
+                asyncio.get_running_loop().call_soon(self._end_of_turn)
+            held += data
+            self.client.seat.clear = False
+            self.node.metrics.bytes_out += len(data)
+            if len(held) > HELD_BYTES:
+                self._let_messages_go()
+        except Exception as error:  # noqa: BLE001 -- the other subscribers get their message
+            self.abandon("pubsub", error)
 
     def _end_of_turn(self) -> None:
-        self._let_messages_go()
+        try:
+            self._let_messages_go()
+        except Exception as error:  # noqa: BLE001 -- ends this connection only
+            self.abandon("pubsub", error)
         self._held = None
 
     def _let_messages_go(self) -> None:
@@ -95,6 +102,15 @@ class Outlet(asyncio.Protocol):
         self.node.inlet.remove(self.client.seat)  # nothing more is read, however long the last replies take to leave
         self.transport.close()
 
+    def abandon(self, where: Where, error: Exception) -> None:
+        """Close the connection after an unexpected exception: its state, and so the order of replies, is in doubt.
+
+        A client that loses its connection knows that the outcome of its unanswered commands is unknown.
+        """
+        containment.handle(where, error)
+        with contain(where, self.transport.abort):
+            self.close()
+
     # ------------------------------------------------------------ how much
     @property
     def room(self) -> int:
@@ -103,12 +119,15 @@ class Outlet(asyncio.Protocol):
 
     def checked(self, answered: Answered) -> bytes:
         """The replies, with errors counted; none, and no client, if it asked for more than it may leave unread."""
-        if answered.errors:
-            self.node.account.errors(answered.errors)
-        if answered.size > self.room:
+        try:
+            if answered.errors:
+                self.node.account.errors(answered.errors)
+            if answered.size <= self.room:
+                return answered.replies
             self._refuse_replies(answered.size)
-            return b""
-        return answered.replies
+        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+            self.abandon("reply", error)
+        return b""
 
     def pause_writing(self) -> None:
         """The transport holds more than the client may leave unread."""

@@ -43,12 +43,14 @@ class SessionTicket(PipelineTicket):
 
     def answer(self, replies: Sequence[Reply]) -> None:
         connection = self._connection
-        value = run_reply(connection, replies[0])
-        connection.node.account.count(lookup(self._argv), self._argv, self._started, value, connection.client)
-        if isinstance(value, RaftKVError):
-            connection.node.metrics.error(value.code)
-        self.reply = encode(value, connection.client.proto)
-        connection.completed(self)
+        try:
+            value = run_reply(connection, replies[0])
+            connection.node.account.count(lookup(self._argv), self._argv, self._started, value, connection.client)
+            if isinstance(value, RaftKVError):
+                connection.node.metrics.error(value.code)
+            self.answer_raw(encode(value, connection.client.proto))
+        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+            connection.abandon("reply", error)
 
     def fail(self, error: RaftKVError) -> None:
         self.answer([error])

@@ -140,6 +140,8 @@ def _run_here(connection: Turns, command: Command, argv: Argv) -> Reply:
         reply = ServerContext(connection.node, connection.client, may_block=False).run(command, argv)
     except RaftKVError as error:
         return error
+    except Exception as error:  # noqa: BLE001 -- the transaction is committed, and its other replies stand
+        return connection.command_failed(error)
     if isinstance(reply, Awaitable):
         close = getattr(reply, "close", None) or getattr(reply, "cancel", None)
         if close is not None:

@@ -3,6 +3,9 @@
 Commands run in the order in which they were sent, and their replies leave in that order. What is under way are tickets,
 several at a time as long as all only read, or all write. What has to wait for them stands in the backlog; a command that
 is answered later (WAIT, EXEC, ...) blocks the connection until then.
+
+Replies arrive from code that serves many connections, often within the replica's tick. So no method that such code
+calls lets an exception out: it closes this connection instead (:meth:`Outlet.abandon`).
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from typing import Any, Final
 
 from raftkv.access.scripts import unwrapped
 from raftkv.commands.registry import Argv, Command, lookup
-from raftkv.errors import RaftKVError
+from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.fast.plain import Lane
 from raftkv.machine.answers import Answered, encoded
 from raftkv.protocol.encoder import encode
@@ -24,6 +27,7 @@ from raftkv.server.clients import LINEARIZABLE, Ticket
 from raftkv.server.connections.host import Host, Reads, Writes
 from raftkv.server.connections.outlet import Outlet
 from raftkv.server.context import ServerContext
+from raftkv.server.telemetry import containment
 
 TICKETS_MAX: Final = 64
 """Tickets and unparsed-on chunks of one connection; reading stops at this many and goes on below half."""
@@ -97,6 +101,13 @@ class Turns(Outlet):
         )  # fmt: skip
         self._lane = client.seat.lane = None
 
+    def reconsider(self) -> None:
+        """:meth:`_judge` for callers that must go on if it fails, such as a change of users that is being applied."""
+        try:
+            self._judge()
+        except Exception as error:  # noqa: BLE001 -- ends this connection only
+            self.abandon("connection", error)
+
     def _judge_linearizable(self) -> None:
         client = self.client
         # What is read between WATCH and EXEC must not be older than the watch.
@@ -152,10 +163,13 @@ class Turns(Outlet):
     def go_on(self, rest: bytes) -> None:
         """The answer to a single command was written but for the rest. What came meanwhile is next."""
         self.client.seat.waits = self._blocked = False
-        if rest and not self._closed:
-            self._send(rest)
-        self._pump()
-        self._settle()
+        try:
+            if rest and not self._closed:
+                self._send(rest)
+            self._pump()
+            self._settle()
+        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+            self.abandon("reply", error)
 
     # ------------------------------------------------------------ waiting
     @property
@@ -179,9 +193,12 @@ class Turns(Outlet):
     def resume(self) -> None:
         """What blocked is over."""
         self._blocked = False
-        self._pump()
-        if not (self.reading or self._closed or self._blocked or self._tickets):
-            self.read(True)
+        try:
+            self._pump()
+            if not (self.reading or self._closed or self._blocked or self._tickets):
+                self.read(True)
+        except Exception as error:  # noqa: BLE001 -- the caller resumes other clients next
+            self.abandon("connection", error)
 
     def _pump(self) -> None:
         backlog = self._backlog
@@ -207,7 +224,10 @@ class Turns(Outlet):
             if error is None and isinstance(result, RaftKVError):
                 error = result
             if not self.client.closing or self.node.clients.get(self.client.id) is not None:
-                self.finish(command, argv, started, error if error is not None else convert(result))
+                try:
+                    self.finish(command, argv, started, error if error is not None else convert(result))
+                except Exception as failure:  # noqa: BLE001 -- the caller answers other clients next
+                    self.abandon("reply", failure)
                 self.resume()
 
         return done
@@ -217,9 +237,17 @@ class Turns(Outlet):
         """Count and answer a stepped command."""
         self.node.account.count(command, argv, started, value, self.client)
         self.reply(value)
-        self._judge()
-        if self.client.closing:  # QUIT, or CLIENT KILL of itself
+        self.reconsider()
+        if self.client.closing:  # QUIT, CLIENT KILL of itself, or an internal error
             self.close()
+
+    def command_failed(self, error: Exception) -> UnknownOutcomeError:
+        """The reply to a server command that raised unexpectedly. The connection closes once it is sent."""
+        containment.handle("command", error)
+        self.client.closing = True
+        return UnknownOutcomeError(
+            "internal error: the command may have taken effect. This is a bug in raftkv; see the server log"
+        )
 
     def reply(self, value: Reply) -> None:
         """Answer one stepped command, unless CLIENT REPLY says not to."""
@@ -270,11 +298,17 @@ class PipelineTicket(Ticket):
         self.answer_raw(self._connection.checked(answered))
 
     def answer(self, replies: Sequence[Reply]) -> None:
-        self.answered(encoded(self.commands, replies, self.proto, self.room))
+        try:
+            self.answered(encoded(self.commands, replies, self.proto, self.room))
+        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+            self._connection.abandon("reply", error)
 
     def answer_raw(self, replies: bytes) -> None:
         self.reply = replies
-        self._connection.completed(self)
+        try:
+            self._connection.completed(self)
+        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+            self._connection.abandon("reply", error)
 
     def fail(self, error: RaftKVError) -> None:
         self.answer([error] * self.count)
@@ -286,7 +320,10 @@ class KeptTicket(PipelineTicket):
     __slots__ = ()
 
     def answered(self, answered: Answered) -> None:
-        note_reads(self._connection, self.commands)
+        try:
+            note_reads(self._connection, self.commands)
+        except Exception as error:  # noqa: BLE001 -- the client must not cache a key that is not tracked
+            self._connection.abandon("reply", error)
         super().answered(answered)
 
 

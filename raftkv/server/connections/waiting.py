@@ -25,7 +25,7 @@ from raftkv.server.commands.common import text
 from raftkv.server.commands.connection import REDIS_VERSION
 from raftkv.server.connections.outlet import address_of
 from raftkv.server.context import Node, ServerContext
-from raftkv.server.telemetry import Metrics, Progress
+from raftkv.server.telemetry import Metrics, Progress, internal_errors
 from raftkv.server.tls import certified_user
 
 GREETINGS: Final = frozenset({"HELLO", "AUTH", "SELECT", "CLIENT SETNAME", "CLIENT SETINFO", "CLIENT ID", "QUIT"})
@@ -117,6 +117,16 @@ class Waiting(asyncio.Protocol):
             self._login.cancel()
 
     def data_received(self, data: bytes) -> None:
+        try:
+            self._receive(data)
+        except Exception as error:  # noqa: BLE001 -- ends this connection only
+            self._abandon(error)
+
+    def _abandon(self, error: Exception) -> None:
+        internal_errors.report("connection", error)
+        self.transport.close()
+
+    def _receive(self, data: bytes) -> None:
         self._commands += self._parsed(data)
         while self._commands and self._login is None and not self.client.closing:
             reply = self._answer(self._commands.popleft())
@@ -145,6 +155,9 @@ class Waiting(asyncio.Protocol):
             reply = await work
         except RaftKVError as error:
             reply = error
+        except Exception as error:  # noqa: BLE001 -- ends this connection only
+            self._abandon(error)
+            return
         self._login = None
         if not self.transport.is_closing():
             self.transport.write(encode(reply, self.client.proto))

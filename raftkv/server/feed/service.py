@@ -22,8 +22,9 @@ from raftkv.machine.changes import Change, Changes, Interest, Interests
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push
-from raftkv.server.clients import Client
+from raftkv.server.clients import Client, ContainedObserver
 from raftkv.server.feed.past import Past, Way
+from raftkv.server.telemetry import contain
 
 PROGRESS_S: Final = 0.5
 """How often a watcher hears how far the log is, which also tells it that the node lives."""
@@ -62,8 +63,11 @@ class Feed:
         self._monotonic = monotonic
         self._watchers: dict[int, Watcher] = {}
         self._interests: Interests[Watcher] = Interests()
-        soon = asyncio.get_running_loop().call_soon
+        self._soon = soon = asyncio.get_running_loop().call_soon
         self._changes = Changes(machine, self._interests, lambda: soon(self._tell), self._on_gap)
+        self._observer = ContainedObserver(self._changes, self._on_failure)
+        self._failed = False
+        """A change may have been missed."""
         self._replays: asyncio.Task[None] | None = None
         self._progress_at = self._led_at = 0.0
 
@@ -83,9 +87,9 @@ class Feed:
         watcher = Watcher(client, frozenset(interests), first - 1, is_live=first > self._applied)
         self._watchers[client.id], client.follows = watcher, True
         self._interests.add(watcher, watcher.interests)
-        self._machine.observe(self._changes, wanted=True)
+        self._machine.observe(self._observer, wanted=True)
         if not watcher.is_live and (self._replays is None or self._replays.done()):
-            self._replays = asyncio.create_task(self._catch_up())
+            self._replays = asyncio.create_task(self._replay_all())
         return watcher.told
 
     def forget(self, client: Client) -> bool:
@@ -94,27 +98,45 @@ class Feed:
         if watcher is not None:
             client.follows, watcher.held = False, None
             self._interests.remove(watcher, watcher.interests)
-            self._machine.observe(self._changes, wanted=bool(self._watchers))
+            self._machine.observe(self._observer, wanted=bool(self._watchers))
         return watcher is not None
 
     def _end(self, watchers: Iterable[Watcher], error: RaftKVError) -> None:
         for one in [one for one in watchers if self._watchers.get(one.client.id) is one]:
-            self.forget(one.client)
-            one.client.write(encode(Push([b"unwatched", one.told, str(error).encode(errors="replace")]), 3))
+            with contain("listener", one.client.close):
+                self.forget(one.client)
+                one.client.write(encode(Push([b"unwatched", one.told, str(error).encode(errors="replace")]), 3))
 
     # ------------------------------------------------------------ the present
     def _tell(self) -> None:
         if self._raft.replica.core.halted:  # perhaps in the middle of an entry, whose half must not pass for all of it
             self._end(self._watchers.values(), NoLeaderError("this node has halted; go on at another"))
+        if self._failed:
+            self._fail_all()
+        with contain("listener", self._fail_all):
+            for index, changes in self._changes.take().items():
+                for watcher, own in _shared_out(self._interests, index, changes).items():
+                    with contain("listener", watcher.client.close):
+                        self._deliver(watcher, index, own)
+
+    def _deliver(self, watcher: Watcher, index: int, changes: list[Change]) -> None:
         limit = self._settings().pubsub_output_buffer_limit
-        for index, changes in self._changes.take().items():
-            for watcher, own in _shared_out(self._interests, index, changes).items():
-                if watcher.is_live:
-                    self._send(watcher, index, own)
-                elif watcher.held is not None and len(watcher.held) + _size(own) <= limit:
-                    watcher.held += _message(index, own)
-                else:
-                    watcher.held = None  # the next replay brings it
+        if watcher.is_live:
+            self._send(watcher, index, changes)
+        elif watcher.held is not None and len(watcher.held) + _size(changes) <= limit:
+            watcher.held += _message(index, changes)
+        else:
+            watcher.held = None  # the next replay brings it
+
+    def _on_failure(self) -> None:
+        """Collecting changes raised in the middle of an entry. The watches end when that entry is applied."""
+        if not self._failed:
+            self._failed = True
+            self._soon(self._tell)
+
+    def _fail_all(self) -> None:
+        self._failed = False
+        self._end(self._watchers.values(), RaftKVError("internal error: changes may be missing; go on with FROM"))
 
     def _send(self, watcher: Watcher, index: int, changes: list[Change]) -> None:
         settings, unread, size = self._settings(), watcher.client.buffers()[1], _size(changes)
@@ -147,6 +169,10 @@ class Feed:
             self._send(one, self._applied if one.is_live else one.told, [])
 
     # ------------------------------------------------------------ the past
+    async def _replay_all(self) -> None:
+        with contain("listener", self._fail_all):
+            await self._catch_up()
+
     async def _catch_up(self) -> None:
         while behind := [one for one in self._watchers.values() if not one.is_live]:
             told = min(one.told for one in behind)

@@ -27,7 +27,7 @@ from raftkv.errors import BusyError, RaftKVError
 from raftkv.server.commands.alarms import alarm_texts
 from raftkv.server.context import Node
 from raftkv.server.http.exposition import make_registry
-from raftkv.server.telemetry import Progress, get_logger
+from raftkv.server.telemetry import Progress, internal_errors
 
 PROBE_WAIT_S: Final = 0.5
 """How long a plain ``/ready`` waits for its barrier: some heartbeats."""
@@ -50,8 +50,6 @@ _NODE: Final[web.AppKey[Node]] = web.AppKey("node")
 _REGISTRY: Final = web.AppKey("registry", CollectorRegistry)
 _BARRIERS: Final[web.AppKey[_Barriers]] = web.AppKey("barriers")
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-log = get_logger("http")
 
 
 class _Barriers:
@@ -128,8 +126,8 @@ async def _guard(request: web.Request, handler: _Handler) -> web.StreamResponse:
             response.headers["Allow"] = error.headers["Allow"]
     except TimeoutError:
         response = _json({"error": f"no answer within {HANDLER_TIMEOUT_S:g} s"}, 503)
-    except Exception:
-        log.exception("http request failed", path=request.path)
+    except Exception as error:  # noqa: BLE001 -- ends this request only
+        internal_errors.report("http", error, path=request.path)
         response = _json({"error": "internal error; the log has the details"}, 500)
     response.headers["Server"] = "raftkv"
     return response

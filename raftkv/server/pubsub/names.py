@@ -22,9 +22,10 @@ class Names(Generic[T]):
         self._matchers: dict[bytes, Matcher] = {}
 
     def put(self, kind: Kind, name: bytes, value: T) -> None:
-        self.of[kind][name] = value
+        """Raises CommandError, and changes nothing, for a pattern that is too long."""
         if kind == PATTERN and name not in self._matchers:
             self._matchers[name] = compile_glob(name)
+        self.of[kind][name] = value
 
     def drop(self, kind: Kind, name: bytes) -> None:
         """A name that is not there is ignored."""

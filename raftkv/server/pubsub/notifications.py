@@ -6,6 +6,7 @@ from typing import Final
 
 from raftkv.machine.events import EVICTED, EXPIRED, Events
 from raftkv.machine.machine import StateMachine
+from raftkv.server.clients import ContainedObserver
 from raftkv.server.pubsub.service import PubSub
 
 _ALL: Final = frozenset("g$lshztd") | {EXPIRED, EVICTED}
@@ -19,7 +20,7 @@ class Notifications:
         self._machine = machine
         self._pubsub = pubsub
         self._chosen = frozenset[str]()
-        self._events = Events(lambda: machine.keyspace, self._tell)
+        self._events = ContainedObserver(Events(lambda: machine.keyspace, self._tell))
 
     def choose(self, letters: str) -> None:
         """Tell of these classes from now on."""

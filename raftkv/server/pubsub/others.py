@@ -12,15 +12,17 @@ said is forgotten; when there is one again, each tells all.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
 
-from raftkv.errors import ProtocolError
+from raftkv.errors import CommandError, ProtocolError
 from raftkv.server.clients import CHANNEL, Kind
 from raftkv.server.pubsub.names import KINDS, Names
+from raftkv.server.telemetry import containment
 from raftkv.versions import V3
 
 CHANNELS_MARK: Final = b"P"
@@ -153,12 +155,15 @@ class Others:
             msg = f"message of {len(data)} bytes about channels cannot be read ({error})"
             raise ProtocolError(msg) from error
         for item in items:
-            if isinstance(item, Published):
-                self.deliver(KINDS[item.kind], item.channel, item.message)
-            elif isinstance(item, News):
-                self._learn(peer, item)
-            else:
-                self._confirmed(item.number, peer)
+            try:
+                if isinstance(item, Published):
+                    self.deliver(KINDS[item.kind], item.channel, item.message)
+                elif isinstance(item, News):
+                    self._learn(peer, item)
+                else:
+                    self._confirmed(item.number, peer)
+            except Exception as error:  # noqa: BLE001 -- the other items are other clients'
+                containment.handle("pubsub", error)
 
     def _learn(self, peer: str, news: News) -> None:
         if news.complete or peer not in self._names:
@@ -166,7 +171,8 @@ class Others:
         names = self._names[peer]
         for number, name, clients in news.counts:
             if clients:
-                names.put(KINDS[number], name, clients)
+                with suppress(CommandError):  # older versions announce a pattern before they refuse it
+                    names.put(KINDS[number], name, clients)
             else:
                 names.drop(KINDS[number], name)
         if news.number:

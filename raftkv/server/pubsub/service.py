@@ -7,11 +7,13 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
+from raftkv.commands.glob import compile_glob
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push, Raw, Reply
 from raftkv.server.clients import CHANNEL, PATTERN, SHARD, Client, Kind
 from raftkv.server.pubsub.names import KINDS, Names
 from raftkv.server.pubsub.others import Others
+from raftkv.server.telemetry import contain
 
 _VERBS: Final = {CHANNEL: b"subscribe", PATTERN: b"psubscribe", SHARD: b"ssubscribe"}
 _MESSAGES: Final = {CHANNEL: b"message", SHARD: b"smessage"}
@@ -32,7 +34,13 @@ class PubSub:
 
     # ------------------------------------------------------------ subscriptions
     def subscribe(self, client: Client, kind: Kind, names: list[bytes], *, wait: bool) -> Reply | Awaitable[Reply]:
-        """What confirms them. ``wait``: only when the whole cluster has heard of them."""
+        """What confirms them. ``wait``: only when the whole cluster has heard of them.
+
+        Raises CommandError for a pattern that is too long, before any of the names is registered or announced.
+        """
+        if kind == PATTERN:
+            for name in names:
+                compile_glob(name)
         if wait and any(name not in self._listeners.of[kind] for name in names):
             return self._subscribe(client, kind, names)
         return self._subscribed(client, kind, names)
@@ -58,10 +66,10 @@ class PubSub:
         changed, said = [], []
         for name in names:
             if name not in own:
-                own[name] = None
                 if name not in self._listeners.of[kind]:
                     self._listeners.put(kind, name, {})
                 self._listeners.of[kind][name][client.id] = client
+                own[name] = None
                 changed.append(name)
             said.append(_confirmation(client, _VERBS[kind], kind, name))
         self._tell(kind, changed)
@@ -133,6 +141,7 @@ class PubSub:
             client.push(encoded[proto])
         return len(clients)
 
+    @contain("pubsub")
     def published_here(self, command: bytes, channel: bytes, message: bytes) -> None:
         """By an entry of the log, which every node applies."""
         if self._is_news():

@@ -1,4 +1,7 @@
-"""Reads of all senders: all tickets of one consistency that arrive in one turn of the loop pass one gate together."""
+"""Reads of all senders: all tickets of one consistency that arrive in one turn of the loop pass one gate together.
+
+A read changes nothing, so one that raises unexpectedly gets a definite error, and the others of its round go on.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from random import Random
 from weakref import WeakValueDictionary
 
 from raftkv.commands.registry import Context
-from raftkv.errors import RaftKVError
+from raftkv.errors import InternalError, RaftKVError
 from raftkv.fast.plain import Lane
 from raftkv.machine.answers import Answered
 from raftkv.machine.machine import StateMachine
@@ -15,6 +18,7 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.replicator import Applied, Replicator
 from raftkv.server.clients import LINEARIZABLE, Accounting, Consistency, Singles, Ticket
 from raftkv.server.reads.gates import Gates
+from raftkv.server.telemetry import containment
 
 
 class Readers:
@@ -93,18 +97,22 @@ class Reader:
         tickets, self._waiting = self._waiting, []
         singles, self._singles = self._singles, []
         started = self._account.monotonic()
-        self._gate(lambda now_ms, error: self._ready(tickets, singles, started, now_ms, error))
+        try:
+            self._gate(lambda now_ms, error: self._ready(tickets, singles, started, now_ms, error))
+        except Exception as error:  # noqa: BLE001 -- ends this round only
+            _abandon(tickets, singles, error)
 
     def _ready(
         self, tickets: list[Ticket], singles: list[Singles], started: float, now_ms: int, error: RaftKVError | None
     ) -> None:
         if error is not None:
-            for ticket in tickets:
-                ticket.fail(error)
-            for one in singles:
-                one.fail(error)
+            _fail(tickets, singles, error)
         else:
-            context = self._machine.reading(now_ms, self._rng)
+            try:
+                context = self._machine.reading(now_ms, self._rng)
+            except Exception as failure:  # noqa: BLE001 -- must not reach the replica, which calls this
+                _abandon(tickets, singles, failure)
+                return
             ahead: list[Ticket] = []
             singles_ahead: list[Singles] = []
             for one in singles:
@@ -112,8 +120,8 @@ class Reader:
             if tickets:
                 self._run(context, tickets, ahead)
             if ahead or singles_ahead:
-                self._run_later(ahead, singles_ahead, started)
                 tickets = [one for one in tickets if one not in ahead]
+                self._run_later(ahead, singles_ahead, started)
         self._account.tickets(tickets, started)
         for one in singles:
             if len(one):  # not all are ahead
@@ -127,7 +135,11 @@ class Reader:
             self._ready(tickets, singles, started, 0, error)
 
         self._ahead.update(tickets)
-        self._pass_moment(passed)
+        try:
+            self._pass_moment(passed)
+        except Exception as error:  # noqa: BLE001 -- ends these reads only
+            self._ahead.difference_update(tickets)
+            _abandon(tickets, singles, error)
 
     def _run(self, context: Context, tickets: list[Ticket], ahead: list[Ticket]) -> None:
         """Answer all but those that are ``ahead`` of the log, or behind such a one on the same connection."""
@@ -136,9 +148,14 @@ class Reader:
         asked = missed = 0
         for ticket in tickets:
             context.db_index = ticket.database
-            if ticket.raw is None:
-                ticket.raw = encode_commands(ticket.commands)
-            found = machine.runner.answer_one(context, ticket, writes=False)
+            try:
+                if ticket.raw is None:
+                    ticket.raw = encode_commands(ticket.commands)
+                found = machine.runner.answer_one(context, ticket, writes=False)
+            except Exception as error:  # noqa: BLE001 -- ends this ticket only
+                keyspace.met_ms = 0
+                _abandon([ticket], [], error)
+                continue
             if keyspace.met_ms > machine.stamp_ms or (behind and ticket in behind):
                 keyspace.met_ms = 0
                 ahead.append(ticket)
@@ -157,11 +174,21 @@ class Reader:
     def _run_singles(self, context: Context, singles: Singles, ahead: list[Singles]) -> None:
         """Answer them together up to the first unusual one, and the others one by one."""
         machine, keyspace = self._machine, context.keyspace
-        replies, missed = singles.run(machine.runner, context)
+        try:
+            replies, missed = singles.run(machine.runner, context)
+        except Exception as error:  # noqa: BLE001 -- running them one by one finds the one that fails
+            containment.handle("read", error)
+            replies, missed = [], 0
         singles.answer(replies)
         late = []
         for place in range(len(replies), len(singles)):
-            answered = singles.run_one(machine.runner, context, place)
+            try:
+                answered = singles.run_one(machine.runner, context, place)
+            except Exception as error:  # noqa: BLE001 -- ends this command only
+                containment.handle("read", error)
+                keyspace.met_ms = 0
+                singles.fail_one(place, InternalError())
+                continue
             if keyspace.met_ms > machine.stamp_ms:
                 keyspace.met_ms = 0
                 late.append(place)
@@ -172,6 +199,21 @@ class Reader:
             ahead.append(singles.taken_out(late))
         self._account.misses += missed
         self._account.hits += len(singles) - missed
+
+
+def _fail(tickets: list[Ticket], singles: list[Singles], error: RaftKVError) -> None:
+    for ticket in tickets:
+        ticket.fail(error)
+    for one in singles:
+        one.fail(error)
+
+
+def _abandon(tickets: list[Ticket], singles: list[Singles], error: Exception) -> None:
+    """Answer reads with an internal error. The lists are emptied, because a gate may still call back with them."""
+    containment.handle("read", error)
+    _fail(tickets, singles, InternalError())
+    tickets.clear()
+    singles.clear()
 
 
 def _at_once(done: Callable[[RaftKVError | None], None]) -> None:

@@ -21,7 +21,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Replicator
 from raftkv.server.clients import Client, Replica
 from raftkv.server.replicas.follower import PIECE_BYTES, Follower
-from raftkv.server.telemetry import Logger
+from raftkv.server.telemetry import Logger, contain, containment
 from raftkv.store.keyspace import Database
 
 COPIES_MAX: Final = 2
@@ -63,7 +63,11 @@ class Replicas:
     def changed(self, database: int, key: bytes) -> None:
         """The machine changed a key."""
         for one in self._followers:
-            one.changed(database, key)
+            try:
+                one.changed(database, key)
+            except Exception as error:  # noqa: BLE001 -- must not reach apply; the replica reconnects for a full copy
+                containment.handle("listener", error)
+                one.client.close()
 
     def replaced(self) -> None:
         """A snapshot took the place of all data: they have to begin anew, and will."""
@@ -190,7 +194,8 @@ class Replicas:
 
     async def _follow(self, follower: Follower) -> None:
         try:
-            await follower.follow()
+            with contain("listener", follower.client.close):
+                await follower.follow()
         finally:
             self._drop(follower)
 

@@ -1,6 +1,8 @@
 """What a node says of itself: log lines, counters, slow commands, memory, how far its start is."""
 
+from raftkv.server.telemetry.containment import contain
 from raftkv.server.telemetry.counters import CommandStat, CommandStatistics, Histogram, Metrics, Statistics
+from raftkv.server.telemetry.internal_errors import Where
 from raftkv.server.telemetry.log_file import LogFile
 from raftkv.server.telemetry.logs import Logger, get_logger
 from raftkv.server.telemetry.process import ProcessUsage, clients_possible, human_bytes, read_process_usage
@@ -21,7 +23,9 @@ __all__ = [
     "Slowlog",
     "Statistics",
     "TimedFiles",
+    "Where",
     "clients_possible",
+    "contain",
     "get_logger",
     "human_bytes",
     "read_process_usage",

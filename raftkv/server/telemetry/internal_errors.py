@@ -41,23 +41,21 @@ counts: Final[dict[str, int]] = dict.fromkeys(get_args(Where), 0)
 
 @dataclass(slots=True)
 class _Site:
-    """The rate limit of one line of source that raised. The size of the source bounds their number."""
+    """The rate limit of one line that raised, and its caller. The size of the source bounds their number."""
 
     quiet_until: float = float("-inf")
     suppressed: int = 0
 
 
-_sites: Final[dict[tuple[str, str, int], _Site]] = {}
+_sites: Final[dict[tuple[object, ...], _Site]] = {}
 _log: Final = get_logger("server")
 
 
 def report(where: Where, error: BaseException, **fields: object) -> None:
     """Count ``error`` and log its traceback. ``fields`` go into the log line: names and numbers, never client data."""
     counts[where] += 1
-    origin = ("", 0)
-    for frame, line in traceback.walk_tb(error.__traceback__):
-        origin = (frame.f_code.co_filename, line)
-    site = _sites.setdefault((where, *origin), _Site())
+    lines = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)]
+    site = _sites.setdefault((where, *lines[-2:]), _Site())
     now = time.monotonic()
     if now < site.quiet_until:
         site.suppressed += 1

@@ -19,7 +19,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.replicator import Replicator
 from raftkv.server.clients import Accounting, GroupTicket, Ticket, answer_apart
-from raftkv.server.telemetry import Metrics
+from raftkv.server.telemetry import Metrics, containment
 from raftkv.server.writes.cluster_version import ClusterVersion
 from raftkv.server.writes.screening import screen, unscreened
 from raftkv.versions import LATEST, V1
@@ -210,7 +210,10 @@ class Proposer:
         self._in_flight_bytes -= len(entry)
         if error is None:
             for tickets, result in zip(owners, results, strict=True):
-                _answer(tickets, result)
+                try:
+                    _answer(tickets, result)
+                except Exception as failure:  # noqa: BLE001 -- the other groups of the entry get their replies
+                    containment.handle("reply", failure)
                 if tickets[0].group is None:
                     self._account.tickets(tickets, started)
         else:

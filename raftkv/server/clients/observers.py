@@ -1,0 +1,51 @@
+"""Shields apply from the observers that report changes to clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from raftkv.commands.registry import Argv, Context
+from raftkv.machine.runner import Observer
+from raftkv.server.telemetry import containment
+
+if TYPE_CHECKING:
+    from raftkv.fast.plain import Buffer
+
+
+class ContainedObserver:
+    """An :class:`Observer` that never raises.
+
+    Only some replicas have a given observer, so its exception would fail an entry there that succeeds on the others.
+    ``on_failure`` runs in the middle of a command: it must not touch the state machine.
+    """
+
+    def __init__(self, observer: Observer, on_failure: Callable[[], None] = lambda: None) -> None:
+        self._observer = observer
+        self._on_failure = on_failure
+
+    def concerns(self, raw: Buffer) -> bool:
+        try:
+            return self._observer.concerns(raw)
+        except Exception as error:  # noqa: BLE001 -- observing every command is always correct
+            containment.handle("listener", error)
+            return True
+
+    def begin(self) -> None:
+        self._call(self._observer.begin)
+
+    def changed(self, database: int, key: bytes) -> None:
+        self._call(self._observer.changed, database, key)
+
+    def end(self, context: Context, argv: Argv) -> None:
+        self._call(self._observer.end, context, argv)
+
+    def replaced(self) -> None:
+        self._call(self._observer.replaced)
+
+    def _call(self, method: Callable[..., None], *arguments: object) -> None:
+        try:
+            method(*arguments)
+        except Exception as error:  # noqa: BLE001 -- must not reach apply
+            containment.handle("listener", error)
+            self._on_failure()

@@ -1,0 +1,78 @@
+"""Keeps an unexpected exception from spreading beyond the request, connection or step that raised it.
+
+Code that works for many clients at once, or that the replica or the state machine calls, puts a boundary around each
+piece of work. The boundary reports the exception (:mod:`raftkv.server.telemetry.internal_errors`) and its owner makes
+sure that no client is left waiting.
+
+One kind of exception is not contained. If it unwound a frame of the consensus layer, Raft's state may be half updated,
+so the node halts, whichever boundary caught it.
+
+Boundaries take effect once a node has called :func:`enable`. Unit tests and the simulator run components without a
+node, and see every exception.
+"""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Callable
+from functools import wraps
+from typing import Final, ParamSpec
+
+from raftkv.server.telemetry.internal_errors import Where, report
+
+P = ParamSpec("P")
+
+_CONSENSUS: Final = "raftkv.consensus."
+
+_halt: Callable[[str], None] | None = None
+
+
+def enable(halt: Callable[[str], None]) -> None:
+    """Contain exceptions from now on. ``halt`` stops the replica, with a reason."""
+    global _halt  # noqa: PLW0603 -- a process runs one node
+    _halt = halt
+
+
+def handle(where: Where, error: BaseException) -> None:
+    """Deal with an exception that a boundary caught. Hot paths call this from their own ``except``, which is free."""
+    if _halt is None:
+        raise error
+    report(where, error)
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__))
+    if any(name.startswith(_CONSENSUS) for name in modules):
+        _halt(f"the consensus layer raised {error!r}")
+
+
+class contain:  # noqa: N801 -- used like contextlib.suppress
+    """A boundary, as a context manager or as a decorator. ``recover`` runs after an exception, and is contained too."""
+
+    __slots__ = ("_recover", "_where")
+
+    def __init__(self, where: Where, recover: Callable[[], object] | None = None) -> None:
+        self._where: Where = where
+        self._recover = recover
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        self._caught(error)
+        return True
+
+    def __call__(self, function: Callable[P, object]) -> Callable[P, None]:
+        @wraps(function)
+        def contained(*args: P.args, **kwargs: P.kwargs) -> None:
+            try:
+                function(*args, **kwargs)
+            except Exception as error:  # noqa: BLE001 -- this is the boundary
+                self._caught(error)
+
+        return contained
+
+    def _caught(self, error: Exception) -> None:
+        handle(self._where, error)
+        if self._recover is not None:
+            with contain(self._where):
+                self._recover()
