@@ -92,7 +92,7 @@ class Node:
         self.store.keyspace.now_ms = self.store.clock.now_ms
         return {key: (plain(view.get(key)), view.expire_at(key)) for key in list(view.keys())}
 
-    def digests(self) -> list[bytes]:
+    def digests(self) -> list[bytes | None]:
         """Of all shards that hold, or held, anything."""
         return [self.store.digest(shard) for shard in range(SHARDS) if self.store.seen[shard]]
 

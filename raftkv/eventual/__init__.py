@@ -13,6 +13,7 @@ From the ground up:
 * ``operations``: what travels and is logged;
 * ``entries``, ``view``, ``store``: all of it by key, as the commands see it;
 * ``capture``, ``usual``: from what a command has changed to an operation;
+* ``quarantine``: keys that an unexpected exception has made unusable on this node;
 * ``messages``, ``feed``, ``exchange``: what members tell each other, and when.
 
 Nothing here reads a clock, the network or a file but by what is passed in.

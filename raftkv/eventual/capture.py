@@ -87,10 +87,10 @@ class Capture:
     def _sum(self, content: Content, element: bytes, old: Payload | None, value: Payload, stamp: Stamp) -> Change:
         cell, total = content.cell(element), content.numbers.read(value)
         base = 0 if old is None else content.numbers.read(old)
-        if total is None or base is None:
-            return cell.overwrite(element, value)  # an infinite score
+        if total is None or base is None or not figures.can_pack(total):
+            return cell.overwrite(element, value)  # an infinite score, or a number with thousands of digits
         if old is not None:
-            return cell.add(element, stamp, total - base)
+            return cell.add(element, stamp, total - base) or cell.overwrite(element, value)
         begun = cell.overwrite(element, None)
         begun.total = (stamp, figures.packed(total))
         return begun

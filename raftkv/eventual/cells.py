@@ -91,12 +91,14 @@ class Cell:
         cuts = [Cut(epoch, one.stamp, figures.packed(one.total)) for epoch, one in self.sums.items() if one.alive]
         return Change(element, value, list(self.writes), cuts)
 
-    def add(self, element: bytes, stamp: Stamp, amount: Figure) -> Change:
-        """The change by which the replica of ``stamp`` adds ``amount``."""
-        for epoch, one in self.sums.items():
-            if one.alive and replica_of(epoch) == replica_of(stamp):
-                return Change(element, total=(epoch, figures.packed(one.total + amount)))
-        return Change(element, total=(stamp, figures.packed(amount)))
+    def add(self, element: bytes, stamp: Stamp, amount: Figure) -> Change | None:
+        """The change by which the replica of ``stamp`` adds ``amount``; None if its total would be too long to log."""
+        epoch, total = stamp, amount
+        for begun, one in self.sums.items():
+            if one.alive and replica_of(begun) == replica_of(stamp):
+                epoch, total = begun, one.total + amount
+                break
+        return Change(element, total=(epoch, figures.packed(total))) if figures.can_pack(total) else None
 
     # ------------------------------------------------------------ from anywhere
     def apply(self, change: Change, stamp: Stamp) -> None:

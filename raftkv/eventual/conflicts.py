@@ -16,7 +16,7 @@ KEPT_MAX: Final = 10_000
 POPPED_MAX: Final = 10_000
 """Elements that commands have taken from lists here, remembered for the case that another node took them, too."""
 
-Reason: TypeAlias = Literal["older write", "other type", "popped twice"]
+Reason: TypeAlias = Literal["older write", "other type", "popped twice", "internal error"]
 
 
 class Conflict(NamedTuple):

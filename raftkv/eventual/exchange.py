@@ -45,6 +45,9 @@ STUCK_S: Final = 1.0
 """When nothing arrives there for so long, a message that does not leave is an error; else there is only much to do."""
 BEAT_S: Final = 0.2
 """Between two messages while there is nothing new: others forget what is over when all have passed that moment."""
+RESTORE_FIRST_S: Final = 0.5
+RESTORE_LAST_S: Final = 600.0
+"""Bounds of the doubling interval at which a node asks a member for the shards of its quarantined keys."""
 
 
 @dataclass(slots=True)
@@ -108,6 +111,8 @@ class Peer:
     moved_s: float = 0.0
     checked_s: float = 0.0
     shard: int = 0
+    restore_at_s: float = 0.0
+    restore_gap_s: float = RESTORE_FIRST_S
 
 
 class Counters:
@@ -207,7 +212,7 @@ class Exchange:
         peer.head = max(peer.head, message.head)
         if message.clock_ms:
             peer.clock_ms, peer.passed = max(peer.clock_ms, message.clock_ms), max(peer.passed, message.passed)
-        peer.whole |= dict.fromkeys(message.wants)
+        peer.whole |= {shard: None for shard in message.wants if shard not in self.store.withheld}
         if message.check is not None:
             self._compare(name, peer, message.check, now)
         if message.hurry or peer.heard - peer.answered >= WINDOW // 4:
@@ -228,8 +233,20 @@ class Exchange:
 
     def _take(self, peer: Peer, message: Message, now: float) -> bool:
         """Operations and states; False when they have to come again."""
-        store = self.store
         raws: list[bytes] = []
+        try:
+            self._join(peer, message, now, raws)
+        except Exception:
+            self._begin_anew(peer, now)  # later messages build on the rest of this one
+            raise
+        finally:
+            if raws:
+                self._journal(raws)
+        return peer.up and peer.known is not None
+
+    def _join(self, peer: Peer, message: Message, now: float, raws: list[bytes]) -> None:
+        """Apply a message. ``raws`` collects the records of what has taken effect."""
+        store = self.store
         latest = store.clock.wall_ms() + self.limits.skew_ms
         operations, at = message.operations, 0
         while at < len(operations):
@@ -264,9 +281,6 @@ class Exchange:
             raws.append(SHARD_MARK + encode(state))
             if peer.known is not None:
                 join(peer.known[state.shard], state.vector)
-        if raws:
-            self._journal(raws)
-        return peer.up and peer.known is not None
 
     def adopt(self, state: State) -> None:
         """Join a shard of another member. Operations that are not remembered here one by one came with it."""
@@ -317,7 +331,17 @@ class Exchange:
                     self._begin_anew(peer, now)
                 continue
             self._next(name, peer, now)
+            self._ask_to_restore(name, peer, now)
         self.feed.needed = min((one.at for one in self.peers.values() if one.known is not None), default=self.feed.head)
+
+    def _ask_to_restore(self, name: str, peer: Peer, now: float) -> None:
+        """Request the shards that have quarantined keys. Back off, because merging them may fail every time."""
+        shards = self.store.withheld
+        if not shards:
+            peer.restore_at_s, peer.restore_gap_s = now + RESTORE_FIRST_S, RESTORE_FIRST_S
+        elif now >= peer.restore_at_s and self._tell(name, peer, Message(0, 0, wants=sorted(shards)), now):
+            peer.restore_gap_s = min(2 * peer.restore_gap_s, RESTORE_LAST_S)
+            peer.restore_at_s = now + peer.restore_gap_s
 
     def more_in_s(self, now: float) -> float | None:
         """When there is more to be told, in seconds; None when nothing waits but for others."""
@@ -325,7 +349,7 @@ class Exchange:
             max(peer.not_before - now, 0.0)
             for peer in self.peers.values()
             if peer.up and peer.known is not None and peer.sent - peer.confirmed < WINDOW
-            if peer.whole or peer.at < self.feed.head
+            if peer.whole.keys() - self.store.withheld.keys() or peer.at < self.feed.head
         ]
         return min(waits, default=None)
 
@@ -336,26 +360,21 @@ class Exchange:
             self._skip(peer)
         if (peer.doubts or peer.inform) and now >= peer.asked_s + RETRY_S:
             self._talk_of_shards(name, peer, peer.known, now)
-        while peer.whole:
-            shard, lacks = next(iter(peer.whole.items()))
-            if lacks is not None and contains(peer.known[shard], lacks):
-                del peer.whole[shard]
-                continue
-            if self._tell(name, peer, Message(0, 0, states=[state_of(self.store, shard)]), now):
-                del peer.whole[shard]
-                join(peer.known[shard], self.store.seen[shard].values())
+        if peer.whole and self._send_shard(name, peer, peer.known, now):
             return
         behind = peer.at < peer.backlog
         found, at = self._missing(peer, self.limits.drain_batch if behind else 1 << 30)
-        caught_up = at == self.feed.head
+        # Whatever is still in peer.whole is withheld, so the peer must not conclude that it has everything.
+        caught_up = at == self.feed.head and not peer.whole
         if found or (caught_up and (peer.asked or now - peer.spoke_s >= BEAT_S)):
-            message = Message(0, 0, operations=[raw for _, _, raw in found], head=at, hurry=peer.asked)
+            head = 0 if peer.whole else at
+            message = Message(0, 0, operations=[raw for _, _, raw in found], head=head, hurry=peer.asked)
             if caught_up:
                 message.clock_ms, message.passed = self.store.clock.now_ms, peer.head
                 message.check = self._question(peer, now)
             if not self._tell(name, peer, message, now):
                 return
-            peer.marks.append((peer.sent, at))
+            peer.marks.append((peer.sent, head or peer.reached))
             peer.asked = peer.asked and not caught_up
             for shard, stamp, _ in found:
                 hear(peer.known[shard], stamp)
@@ -365,6 +384,18 @@ class Exchange:
         elif at < self.feed.head:
             peer.not_before = now + RETRY_S  # there are doubts
         peer.at = at
+
+    def _send_shard(self, name: str, peer: Peer, known: list[Vector], now: float) -> bool:
+        """Send the next shard that the peer needs whole. False if there is none, or all of them are withheld."""
+        for shard, lacks in list(peer.whole.items()):
+            if lacks is not None and contains(known[shard], lacks):
+                del peer.whole[shard]
+            elif shard not in self.store.withheld and (state := state_of(self.store, shard)) is not None:
+                if self._tell(name, peer, Message(0, 0, states=[state]), now):
+                    del peer.whole[shard]
+                    join(known[shard], self.store.seen[shard].values())
+                return True
+        return False
 
     def _talk_of_shards(self, name: str, peer: Peer, known: list[Vector], now: float) -> None:
         """Say and ask of what shards have heard. One of which the member does not hear enough from others goes there."""
@@ -417,7 +448,11 @@ class Exchange:
                     break
                 del peer.doubts[shard]
             at += 1
-            if not covers(peer.known[shard], stamp):
+            if covers(peer.known[shard], stamp):
+                continue
+            if shard in peer.whole:
+                peer.whole[shard] = None  # withheld: its operations will arrive as part of its state
+            else:
                 found.append(one)
                 size += len(raw)
         return found, at
@@ -431,7 +466,8 @@ class Exchange:
             peer.shard = (peer.shard + 1) % SHARDS
             if self.store.seen[peer.shard]:
                 vector = sorted(self.store.seen[peer.shard].values())
-                return Check(peer.shard, vector, self.store.digest(peer.shard))
+                digest = self.store.digest(peer.shard)
+                return None if digest is None else Check(peer.shard, vector, digest)
         return None
 
     def _compare(self, name: str, peer: Peer, check: Check, now: float) -> None:
@@ -439,9 +475,9 @@ class Exchange:
         shard = check.shard
         if sorted(self.store.seen[shard].values()) != check.vector:
             return
-        if self.store.digest(shard) != check.digest:
+        if self.store.digest(shard) != check.digest and (state := state_of(self.store, shard)) is not None:
             self.counters.repaired += 1
-            self._tell(name, peer, Message(0, 0, states=[state_of(self.store, shard)], wants=[shard]), now)
+            self._tell(name, peer, Message(0, 0, states=[state], wants=[shard]), now)
 
     # ------------------------------------------------------------ forgetting
     def forget(self, now: float) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from decimal import Decimal
 from fractions import Fraction
 from typing import Final, TypeAlias
 
@@ -12,10 +13,13 @@ Figure: TypeAlias = int | Fraction
 _DECIMAL: Final = re.compile(rb"([+-]?)(\d*)(?:\.(\d*))?(?:[eE]([+-]?\d{1,4}))?\Z")
 _DIGITS_MAX: Final = 4000
 """CPython refuses to convert more than 4300 at once. Longer texts are no numbers here."""
+_PACKED_DIGITS_MAX: Final = 4300
+"""The longest integer that :func:`unpacked` can read, in this release and in earlier ones."""
+_PACKED_LIMIT: Final[int] = 10**_PACKED_DIGITS_MAX
 
 
 def of_text(text: bytes) -> Figure | None:
-    """The number that a string holds; None if it holds none."""
+    """The number that a string holds; None if it holds none, or one whose exponent is out of range."""
     if len(text) > _DIGITS_MAX:
         return None
     if text.isdigit():
@@ -25,6 +29,10 @@ def of_text(text: bytes) -> Figure | None:
         return None
     sign, whole, part, exponent = found[1], found[2], found[3] or b"", int(found[4] or 0) - len(found[3] or b"")
     digits = int(whole + part) * (-1 if sign == b"-" else 1)
+    if not digits:
+        return 0
+    if abs(exponent) > _PACKED_DIGITS_MAX:
+        return None
     return digits * 10**exponent if exponent >= 0 else _whole(Fraction(digits, 10**-exponent))
 
 
@@ -35,21 +43,11 @@ def _whole(figure: Fraction) -> Figure:
 def to_text(figure: Figure) -> bytes:
     """As Redis writes it: decimal digits, no zeros at the end of a fraction. Denominators are of decimal fractions."""
     if figure.denominator == 1:
-        return b"%d" % figure.numerator
-    places = 0
-    rest = figure.denominator
-    while rest % 10 == 0:
-        rest, places = rest // 10, places + 1
-    places += max(_power(rest, 2), _power(rest, 5))
-    digits = str(abs(figure.numerator) * 10**places // figure.denominator).rjust(places + 1, "0")
-    return f"{'-' * (figure < 0)}{digits[:-places]}.{digits[-places:]}".encode()
-
-
-def _power(number: int, base: int) -> int:
-    count = 0
-    while number % base == 0:
-        number, count = number // base, count + 1
-    return count
+        return b"%d" % figure.numerator if can_pack(figure) else str(Decimal(figure.numerator)).encode()
+    places = figure.denominator.bit_length()  # at least as many as it has twos or fives
+    # Decimal converts integers of any length; str() refuses long ones.
+    digits = str(Decimal(abs(figure.numerator) * 10**places // figure.denominator)).rjust(places + 1, "0")
+    return f"{'-' * (figure < 0)}{digits[:-places]}.{digits[-places:].rstrip('0')}".encode()
 
 
 def of_score(score: float) -> Figure | None:
@@ -63,6 +61,11 @@ def to_score(figure: Figure) -> float:
         return float(figure)
     except OverflowError:
         return math.inf if figure > 0 else -math.inf
+
+
+def can_pack(figure: Figure) -> bool:
+    """Whether :func:`packed` accepts it. A command whose sum is too long for that overwrites the value instead."""
+    return abs(figure.numerator) < _PACKED_LIMIT and figure.denominator < _PACKED_LIMIT
 
 
 def packed(figure: Figure) -> str:

@@ -89,6 +89,11 @@ class Operation(msgspec.Struct, array_like=True, gc=False):
         """Whether it cuts sums off."""
         return any(change.cuts for part in self.parts for change in part.changes)
 
+    @property
+    def purges(self) -> bool:
+        """Whether it deletes a quarantined key. No other operation wipes a string."""
+        return bool(self.parts) and self.parts[0].kind == 0 and self.parts[0].wiped
+
     def needs(self, vector: Vector) -> Stamp | None:
         """Something that must be heard of first, and is not in ``vector``."""
         found = vector.get

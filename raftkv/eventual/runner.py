@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from raftkv.commands.registry import TABLE, Argv, Context, lookup
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, InternalError, RaftKVError, UnknownOutcomeError
 from raftkv.eventual.operations import Told
 from raftkv.eventual.store import Store
 from raftkv.machine.runner import Runner
@@ -28,6 +28,14 @@ ABSENT: Final = {
 FLUSHES: Final = frozenset({"CLEAR", "FLUSHDB", "FLUSHALL"})
 _LOOKED_AT: Final = SUMS | FIRST | ELSEWHERE | {"SET", "COPY", "ZADD"} | FLUSHES
 """Those of which it is not enough to know what they have changed."""
+_DELETES: Final = frozenset({"DEL", "UNLINK", "DELETE"})
+INTERRUPTED: Final = (
+    "internal error: the command may have been applied in part. This is a bug in raftkv; see the server log"
+)
+QUARANTINED: Final = (
+    "internal error: a key of this command is quarantined on this node, and the command was not executed. "
+    "Try another node, or delete the key; CRDT.CONFLICTS lists it"
+)
 
 
 def _refusal(name: str, argv: Argv, database: int, *, strict: bool) -> CommandError | None:
@@ -49,7 +57,11 @@ def _refusal(name: str, argv: Argv, database: int, *, strict: bool) -> CommandEr
 
 
 class EventualRunner(Runner):
-    """``done`` gets the operations, in order."""
+    """``done`` gets the operations, in order.
+
+    A command that raises an unexpected exception is answered with an error. Whatever it had changed by then is logged and
+    replicated like any other write, because the previous value of a string is no longer known.
+    """
 
     def __init__(self, store: Store, done: Callable[[list[Told]], None], *, strict: bool) -> None:
         super().__init__()
@@ -57,6 +69,7 @@ class EventualRunner(Runner):
         self._done = done
         self._strict = strict
         self._found: list[Told] = []
+        self._running = False
         self._usual = {
             name
             for name in self._direct
@@ -74,19 +87,58 @@ class EventualRunner(Runner):
             self._done(found)
 
     def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
+        if self._running:  # called by a script, which an exception must end as a whole
+            return [self._run_one(context, argv) for argv in commands]
         replies: list[Reply] = []
-        done = 0
-        for at, argv in enumerate(commands):
-            if argv[0] not in self._usual:
-                if done < at:
-                    replies += super().run(context, commands[done:at])
-                replies.append(
-                    self._add(context, argv)
-                    if argv[0] in self._sums and len(argv) > 1
-                    else self._look_at(context, argv)
-                )
-                done = at + 1
-        return replies + super().run(context, commands[done:]) if done < len(commands) else replies
+        self._running = True
+        try:
+            for argv in commands:
+                captured = len(self._found)
+                try:
+                    replies.append(self._run_one(context, argv))
+                except Exception as error:  # noqa: BLE001 -- a bug must cost one command, not the node
+                    replies.append(self._recover(context.db_index, error, captured))
+        finally:
+            self._running = False
+        return replies
+
+    def _run_one(self, context: Context, argv: Argv) -> Reply:
+        if self._store.views[context.db_index].quarantined:
+            return self._run_beside_quarantine(context, argv)
+        if argv[0] in self._usual:
+            return super().run(context, (argv,))[0]
+        return self._add(context, argv) if argv[0] in self._sums and len(argv) > 1 else self._look_at(context, argv)
+
+    def _recover(self, database: int, error: Exception, captured: int) -> RaftKVError:
+        """Bring log and memory back in line after an exception; ``captured`` operations predate the command."""
+        self._store.report(error, database, None)
+        view = self._store.views[database]
+        changed = dict.fromkeys([*view.told, *(content.key for content in view.home.touched)])
+        self._capture()
+        for key in changed:
+            self._store.rebuild(database, key)
+        return UnknownOutcomeError(INTERRUPTED) if changed or len(self._found) > captured else InternalError()
+
+    def _run_beside_quarantine(self, context: Context, argv: Argv) -> Reply:
+        """Run a command in a database that has quarantined keys. They can only be deleted."""
+        try:
+            command = lookup(argv)
+        except CommandError as error:
+            return error
+        database, name = context.db_index, command.full_name
+        views = self._store.views
+        named = [key for key in dict.fromkeys(command.keys_of(argv)) if key in views[database].quarantined]
+        if named and name not in _DELETES:
+            return CommandError(QUARANTINED)
+        reply = self._look_at(context, argv)
+        if isinstance(reply, RaftKVError):
+            return reply
+        purged = [(database, key) for key in named]
+        if name in FLUSHES:
+            flushed = list(views) if name == "FLUSHALL" else [database]
+            purged = [(number, key) for number in flushed for key in views[number].quarantined]
+        self._found += [self._store.purge(number, key) for number, key in purged]
+        return reply + len(named) if type(reply) is int else reply
 
     def _look_at(self, context: Context, argv: Argv) -> Reply:
         try:
@@ -118,7 +170,10 @@ class EventualRunner(Runner):
         """What is added is known only from what was there before."""
         database = context.db_index
         self._found += self._store.captured(database)
+        if argv[1] in self._store.views[database].quarantined:  # by that capture
+            return CommandError(QUARANTINED)
         value = context.db.get(argv[1])
-        (reply,) = super().run(context, (argv,))
-        self._found += self._store.captured(database, {argv[1]: value if type(value) is bytes else None})
-        return reply
+        try:
+            return super().run(context, (argv,))[0]
+        finally:
+            self._found += self._store.captured(database, {argv[1]: value if type(value) is bytes else None})

@@ -52,12 +52,15 @@ def _check(data: bytes) -> None:
 
 
 def dump(store: Store) -> Iterator[bytes]:
-    """A snapshot."""
+    """A snapshot. Raises InvariantError if a key is quarantined: loading the snapshot would delete that key."""
     yield _HEAD
     for shard in range(SHARDS):
         if store.seen[shard]:
-            state = _encode(state_of(store, shard))
-            yield _LENGTH.pack(len(state)) + state
+            state = state_of(store, shard)
+            if state is None:
+                raise InvariantError(f"shard {shard} of the eventual databases has a quarantined key")
+            encoded = _encode(state)
+            yield _LENGTH.pack(len(encoded)) + encoded
 
 
 def load(store: Store, chunks: Iterable[bytes]) -> None:

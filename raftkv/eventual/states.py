@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from raftkv.eventual.operations import decode_row, encode
+from raftkv.eventual.operations import decode_row
 from raftkv.eventual.shards import ShardNumber
 from raftkv.eventual.stamps import Stamp, replica_of
 from raftkv.eventual.store import Store
@@ -26,9 +26,10 @@ class State(msgspec.Struct, array_like=True, gc=False):
 decode_state: Final = msgspec.msgpack.Decoder(State).decode
 
 
-def state_of(store: Store, shard: int) -> State:
-    """As it is now."""
-    return State(shard, list(store.seen[shard].values()), [encode(row) for row in store.rows(shard)])
+def state_of(store: Store, shard: int) -> State | None:
+    """As it is now; None while a key of the shard is quarantined."""
+    rows = store.rows(shard)
+    return None if rows is None else State(shard, list(store.seen[shard].values()), rows)
 
 
 def adopt(store: Store, state: State) -> None:

@@ -6,7 +6,9 @@ operations, or as the state of whole shards; both come to the same.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Final, cast
 
 from xxhash import xxh3_128
@@ -17,8 +19,20 @@ from raftkv.eventual.conflicts import Conflict, Conflicts
 from raftkv.eventual.contents import LIST, TEXT, Elements
 from raftkv.eventual.entries import Entry, Mark
 from raftkv.eventual.operations import CellRow, KeyRow, Operation, Part, Told, database_of, encode
+from raftkv.eventual.quarantine import Quarantined, Report, reraise
 from raftkv.eventual.shards import SHARD_BITS, SHARDS, shard_of
-from raftkv.eventual.stamps import COUNT_BITS, HybridClock, Stamp, Vector, covers, hear, join, replica_of
+from raftkv.eventual.stamps import (
+    COUNT_BITS,
+    TIME_BYTES,
+    HybridClock,
+    Stamp,
+    Vector,
+    contains,
+    covers,
+    hear,
+    join,
+    replica_of,
+)
 from raftkv.eventual.usual import usual_part
 from raftkv.eventual.view import View
 from raftkv.fast import hear_strings, note_strings
@@ -30,9 +44,17 @@ PATIENCE_MS: Final = 2000
 
 
 class Store:
-    """``seen``: of what each shard has heard."""
+    """``seen``: of what each shard has heard.
 
-    def __init__(self, replica: bytes, wall_ms: Callable[[], int]) -> None:
+    An unexpected exception while a key is changed or read goes to ``report``, and the key is quarantined.
+    """
+
+    def __init__(self, replica: bytes, wall_ms: Callable[[], int], report: Report = reraise) -> None:
+        self.report = report
+        self.withheld: Counter[int] = Counter()
+        """Shards that have quarantined keys, and how many."""
+        self.failed_captures = 0
+        """How often the change that a command made to a key could not be logged, and was discarded."""
         self.clock = HybridClock(replica, wall_ms)
         self.keyspace = Keyspace()
         self.keyspace.local = True
@@ -81,6 +103,16 @@ class Store:
     def _captured(
         self, number: int, view: View, key: bytes, *, written: bool, before: dict[bytes, bytes | None] | None
     ) -> Told | None:
+        try:
+            return self._capture(number, view, key, written=written, before=before)
+        except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+            self.failed_captures += 1
+            self._quarantine(number, key, error)
+            return None
+
+    def _capture(
+        self, number: int, view: View, key: bytes, *, written: bool, before: dict[bytes, bytes | None] | None
+    ) -> Told | None:
         slot = key_slot(key)
         shard = slot >> SHARD_BITS
         value, mark = view.bucket(slot).get(key), view.entries[shard].get(key)
@@ -96,8 +128,9 @@ class Store:
                 self._remember_popped(part, cast("Elements", value), stamp)
         if operation is None:
             return None
+        record = encode(operation)
         self.seen[shard][self.clock.replica] = operation.stamp
-        return shard, operation.stamp, encode(operation)
+        return shard, operation.stamp, record
 
     def _captured_all(
         self, number: int, view: View, key: bytes, mark: Mark | None, *, written: bool,
@@ -134,11 +167,12 @@ class Store:
         found: list[Told] = []
         for shard, entries in enumerate(view.entries):
             counted = [key for key, one in entries.items() if isinstance(one, Cell | Entry) and one.counted]
+            others = len(entries) - len(counted)
             for key in counted:
                 one = self._captured(number, view, key, written=False, before=None)
                 if one is not None:
                     found.append(one)
-            if len(entries) > len(counted):
+            if others:
                 seen = self.seen[shard]
                 operation = Operation(self.clock.next(), number, b"", [], context=list(seen.values()), shard=shard)
                 self._flush(view, operation)
@@ -155,9 +189,15 @@ class Store:
                     del entries[key]
                     view.put(key, None, 0)
                 continue
-            entry = self._opened(view, key, operation.shard)
-            entry.wipe(context)
-            self._settle(operation.database, view, key, entry, cut=False)
+            try:
+                entry = self._opened(view, key, operation.shard)
+                entry.wipe(context)
+                self._settle(operation.database, view, key, entry, cut=False)
+            except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+                self._quarantine(operation.database, key, error)
+        for key, held in view.quarantined.items():
+            if shard_of(key) == operation.shard:
+                held.note_operation(operation)
 
     # ------------------------------------------------------------ other nodes
     def receive(self, operation: Operation) -> bool:
@@ -174,12 +214,17 @@ class Store:
         self.clock.meet(stamp)
         if operation.shard >= 0:
             self._flush(view, operation)
+        elif key in view.quarantined:
+            self._defer(view.quarantined[key], operation)
         else:
-            entry = self._opened(view, key, shard)
-            self._note_popped_again(operation, entry)
-            entry.apply(operation, view.home)
-            self._note_conflicts(operation, entry)
-            self._settle(operation.database, view, key, entry, cut=operation.cuts)
+            try:
+                entry = self._opened(view, key, shard)
+                self._note_popped_again(operation, entry)
+                entry.apply(operation, view.home)
+                self._note_conflicts(operation, entry)
+                self._settle(operation.database, view, key, entry, cut=operation.cuts)
+            except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+                self._defer(self._quarantine(operation.database, key, error), operation)
         seen[replica_of(stamp)] = stamp
         return True
 
@@ -191,7 +236,7 @@ class Store:
         ``known``: of what the sender has heard.
         """
         view = self.views.get(database_of(records[at]))
-        if view is None:
+        if view is None or view.quarantined:
             return at, []
         at, found, grown, self.clock.time = hear_strings(
             records, at, known, (latest_ms + 1 << COUNT_BITS) - 1, database_of(records[at]), self.clock.time,
@@ -218,6 +263,58 @@ class Store:
         if cut:
             self.graves.pop((number, key), None)
             self.graves[number, key] = self._generation
+
+    # ------------------------------------------------------------ quarantine
+    def _quarantine(self, number: int, key: bytes, error: Exception) -> Quarantined:
+        self.report(error, number, key)
+        view = self.views[number]
+        self.withheld[shard_of(key)] += key not in view.quarantined
+        held = view.quarantined[key] = Quarantined(number, key, self.seen[shard_of(key)])
+        mark = view.drop(key)
+        with suppress(Exception):  # the metadata may be broken too; anti-entropy removes sums that a purge misses
+            held.note_mark(mark)
+        now = self.clock.now_ms << COUNT_BITS
+        stamp = now.to_bytes(TIME_BYTES, "big") + self.clock.replica
+        self.conflicts.note(Conflict(number, key, b"", "internal error", b"", stamp, stamp))
+        return held
+
+    def _release(self, held: Quarantined) -> None:
+        del self.views[held.database].quarantined[held.key]
+        self.withheld -= Counter([shard_of(held.key)])
+
+    def _defer(self, held: Quarantined, operation: Operation) -> None:
+        """Take an operation on a quarantined key. Only a purge has an effect."""
+        if not held.is_purged_by(operation):
+            held.note_operation(operation)
+            return
+        view = self.views[held.database]
+        self._release(held)
+        try:
+            self._merge_row(view, held.tombstones(), {}, {})
+        except Exception as error:  # noqa: BLE001 -- deleting must work whatever else is broken
+            self.report(error, held.database, None)
+            view.drop(held.key)
+
+    def purge(self, number: int, key: bytes) -> Told:
+        """Delete a quarantined key on every node."""
+        held, shard = self.views[number].quarantined[key], shard_of(key)
+        operation = held.purge(self.clock.next(), self.seen[shard])
+        record = encode(operation)
+        self._defer(held, operation)
+        hear(self.seen[shard], operation.stamp)
+        return shard, operation.stamp, record
+
+    def rebuild(self, number: int, key: bytes) -> None:
+        """Recreate a container from its cells: an interrupted command may have left its indexes inconsistent."""
+        view = self.views[number]
+        mark = view.entries[shard_of(key)].get(key)
+        if isinstance(mark, Entry):
+            try:
+                fresh = Entry()
+                fresh.merge(mark.row(number, key), {}, {}, view.home)
+                self._settle(number, view, key, fresh, cut=False)
+            except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+                self._quarantine(number, key, error)
 
     # ------------------------------------------------------------ conflicts
     def _note_popped_again(self, operation: Operation, entry: Entry) -> None:
@@ -248,11 +345,16 @@ class Store:
                     self.conflicts.note(Conflict(database, key, b"", "other type", value, one.newest, shown.newest))
 
     # ------------------------------------------------------------ states
-    def rows(self, shard: int) -> Iterator[KeyRow]:
-        """Everything that is known in a shard."""
+    def rows(self, shard: int, form: Callable[[KeyRow], bytes] = encode) -> list[bytes] | None:
+        """Everything that is known in a shard, each key encoded by ``form``. None if a key of it is quarantined."""
+        found = []
         for number, view in self.views.items():
-            for key, mark in view.entries[shard].items():
-                yield _row(number, view, key, mark)
+            for key, mark in list(view.entries[shard].items()):
+                try:
+                    found.append(form(_row(number, view, key, mark)))
+                except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+                    self._quarantine(number, key, error)
+        return None if shard in self.withheld else found
 
     def row(self, number: int, key: bytes) -> KeyRow | None:
         """Everything that is known of a key."""
@@ -268,33 +370,50 @@ class Store:
             for key, mark in list(view.entries[shard].items()):
                 if (number, key) not in found and (type(mark) is not bytes or covers(theirs, mark)):
                     found[number, key] = KeyRow(number, key, [])
+            for key in view.quarantined:
+                if shard_of(key) == shard:
+                    found.setdefault((number, key), KeyRow(number, key, []))
         for (number, key), row in found.items():
             view = self.open(number)
-            known = view.entries[shard].get(key)
-            if type(known) is bytes and row == _row(number, view, key, known):
+            held = view.quarantined.get(key)
+            if held is not None and not contains(theirs, held.vector):
+                held.note_row(row, theirs)
                 continue
-            if known is None and (alone := row.plain) is not None:
-                stamp, value = alone
-                if not covers(mine, stamp):
-                    view.entries[shard][key] = stamp
-                    view.put(key, value, 0)
-                continue
-            entry = self._opened(view, key, shard)
-            entry.merge(row, mine, theirs, view.home)
-            self._settle(number, view, key, entry, cut=entry.counted)
+            try:
+                # The peer has every operation on a quarantined key, so its row replaces what was dropped here.
+                self._merge_row(view, row, mine if held is None else {}, theirs)
+                if held is not None:
+                    self._release(held)
+            except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+                self._quarantine(number, key, error).note_row(row, theirs)
         join(mine, theirs.values())
         for stamp in theirs.values():
             self.clock.meet(stamp)
 
-    def digest(self, shard: int) -> bytes:
-        """What stands for the content of a shard, the same wherever the same was heard of."""
+    def _merge_row(self, view: View, row: KeyRow, mine: Vector, theirs: Vector) -> None:
+        number, key = row.database, row.key
+        shard = shard_of(key)
+        known = view.entries[shard].get(key)
+        if type(known) is bytes and row == _row(number, view, key, known):
+            return
+        if known is None and (alone := row.plain) is not None:
+            stamp, value = alone
+            if not covers(mine, stamp):
+                view.entries[shard][key] = stamp
+                view.put(key, value, 0)
+            return
+        entry = self._opened(view, key, shard)
+        entry.merge(row, mine, theirs, view.home)
+        self._settle(number, view, key, entry, cut=entry.counted)
+
+    def digest(self, shard: int) -> bytes | None:
+        """The same wherever the same operations were received. None if a key of the shard is quarantined."""
+        rows = self.rows(shard, _canonical)
+        if rows is None:
+            return None
         total = 0
-        for row in self.rows(shard):
-            row.parts = [(kind, alive) for kind, cells in row.parts if (alive := _alive(cells))]
-            if row.parts:
-                row.parts.sort(key=_kind)
-                row.deadlines.sort()
-                total ^= xxh3_128(encode(row)).intdigest()  # keys have no order
+        for row in filter(None, rows):
+            total ^= xxh3_128(row).intdigest()  # keys have no order
         return total.to_bytes(16, "big")
 
     # ------------------------------------------------------------ forgetting
@@ -306,9 +425,9 @@ class Store:
         found: list[Told] = []
         for number, view in self.views.items():
             for at_ms, key in view.due(until_ms):
-                entry = view.entries[shard_of(key)][key]
-                setter = entry if type(entry) is bytes else max(cast("Entry", entry).deadlines)
-                if replica_of(setter) == self.clock.replica:
+                mark = view.entries[shard_of(key)].get(key)
+                setter = max(mark.deadlines, default=b"") if isinstance(mark, Entry) else mark
+                if type(setter) is bytes and replica_of(setter) == self.clock.replica:
                     view.delete(key)
                 else:
                     view.overdue.append((at_ms, key))
@@ -335,9 +454,12 @@ class Store:
             view = self.views[number]
             shard = shard_of(key)
             if not isinstance(view.entries[shard].get(key), bytes | None):
-                entry = self._opened(view, key, shard)
-                entry.bury()
-                self._settle(number, view, key, entry, cut=False)
+                try:
+                    entry = self._opened(view, key, shard)
+                    entry.bury()
+                    self._settle(number, view, key, entry, cut=False)
+                except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+                    self._quarantine(number, key, error)
 
 
 def _row(number: int, view: View, key: bytes, mark: Mark) -> KeyRow:
@@ -348,6 +470,14 @@ def _row(number: int, view: View, key: bytes, mark: Mark) -> KeyRow:
     at_ms = view.expiries.get(key, 0)
     part = (TEXT, [CellRow(b"", [(mark, view.raw(key))])])
     return KeyRow(number, key, [part], [(mark, at_ms, [(b"", mark)])] if at_ms else [])
+
+
+def _canonical(row: KeyRow) -> bytes:
+    """What a digest covers of a key; empty if the key has only tombstones."""
+    row.parts = [(kind, alive) for kind, cells in row.parts if (alive := _alive(cells))]
+    row.parts.sort(key=_kind)
+    row.deadlines.sort()
+    return encode(row) if row.parts else b""
 
 
 def _kind(part: tuple[int, list[CellRow]]) -> int:

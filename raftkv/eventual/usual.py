@@ -75,6 +75,8 @@ def _counted(
     for epoch, one in cell.sums.items():
         if replica_of(epoch) == replica and one.alive:
             counted = one.total + total - base
+            if not figures.can_pack(counted):
+                return None
             cell.sums[epoch] = Sum(stamp, counted, one.cut_stamp, one.cut_total)
             return Change(element, total=(epoch, figures.packed(counted)))
     return None

@@ -18,6 +18,8 @@ from raftkv.store.weights import KEY_BYTES
 
 if TYPE_CHECKING:
     from raftkv.eventual.entries import Mark
+    from raftkv.eventual.quarantine import Quarantined
+    from raftkv.fast.plain import Buffer
 
 _STAMP_BYTES: Final = 48
 _CELL_BYTES: Final = 550
@@ -33,7 +35,7 @@ class View(Database):
     """
 
     eventual = True
-    __slots__ = ("entries", "flushed", "home", "overdue", "told")
+    __slots__ = ("entries", "flushed", "home", "overdue", "quarantined", "told")
 
     def __init__(self, keyspace: Keyspace, clock: HybridClock) -> None:
         super().__init__(keyspace)
@@ -43,6 +45,7 @@ class View(Database):
         """Keys that commands have changed, and whether a new value was stored."""
         self.overdue: deque[tuple[int, bytes]] = deque()
         """Expired keys that another node should remove, and when they expired."""
+        self.quarantined: dict[bytes, Quarantined] = {}
         self.flushed = False
         self.watched = self._note
 
@@ -53,19 +56,25 @@ class View(Database):
             raise WrongTypeError
         return value
 
+    def run(self, data: Buffer, at: int, most: int, proto: int, *, writes: bool) -> tuple[int, int, int, bytes]:
+        # The fast path would take a quarantined key for a missing one.
+        return (at, 0, 0, b"") if self.quarantined else super().run(data, at, most, proto, writes=writes)
+
+    def run_each(self, rows: list[bytes], proto: int, *, writes: bool) -> tuple[list[bytes], int]:
+        return ([], 0) if self.quarantined else super().run_each(rows, proto, writes=writes)
+
     def _note(self, key: bytes) -> None:
         self.told.setdefault(key, False)
 
     def set(self, key: bytes, value: Any) -> None:
+        self.told[key] = True  # first, so that the change is captured even if an exception interrupts it
         super().set(key, value.copy() if type(value) in PLAIN else value)  # RENAME: what was there knows its own place
-        self.told[key] = True
         if self.ledger is not None:
             self.ledger.changed.add(key)  # it may become a counter
 
     def patch(self, key: bytes, size: int, parts: list[tuple[int, bytes]]) -> int:
-        length = super().patch(key, size, parts)
         self.told[key] = True
-        return length
+        return super().patch(key, size, parts)
 
     def clear(self) -> None:
         self.flushed = self.flushed or self.size > 0
@@ -127,6 +136,14 @@ class View(Database):
                 if len(self._heap) > HEAP_SLACK:
                     self._trim_heap()
         self.size += len(bucket) - before
+
+    def drop(self, key: bytes) -> Mark | None:
+        """Forget a key without reading its value or producing an operation. Returns its metadata."""
+        self.size -= self.bucket(key_slot(key)).pop(key, None) is not None
+        self._expires.pop(key, None)
+        if self.ledger is not None:
+            self.ledger.forget(key)
+        return self.entries[shard_of(key)].pop(key, None)
 
     def due(self, until_ms: int) -> Iterator[tuple[int, bytes]]:
         """Keys that expired before ``until_ms``, each once."""

@@ -440,3 +440,36 @@ def test_a_member_that_leaves_has_told_the_others_everything(make_cluster, wait_
     writer.join()
     with redis.Redis(port=cluster.ports[staying], db=1) as client:
         wait_until(lambda: int(client.get("count")) == written, "nothing that was acknowledged is lost")
+
+
+BUGS = """
+import raftkv.eventual.capture as capture, raftkv.eventual.contents as contents
+shown, operation = contents.shown, capture.Capture.operation
+contents.shown = lambda cell, numbers: 1 / 0 if cell.sums and b"poison" in cell.writes.values() else shown(cell, numbers)
+capture.Capture.operation = lambda self, *rest: 1 / 0 if self.key == b"unloggable" else operation(self, *rest)
+"""
+
+
+def test_a_bug_in_a_merge_or_a_capture_costs_one_key(make_cluster):
+    cluster = make_cluster(eventual="1", faults="yes")
+    wait_served(cluster)
+    one, _, three = clients(cluster)
+    three.execute_command("FAULT", "CUT", "*")
+    one.set("k", "poison")
+    three.incr("k")
+    three.execute_command("FAULT", "HEAL")
+    everywhere(cluster, lambda client: client.execute_command("CRDT.INFO", "k") and client.get("k") == "poison")
+    cluster_wait(lambda: one.execute_command("CRDT.INFO", "k")["sums"], "the increment")
+    cluster.kill(0)
+    cluster.start_patched(0, BUGS)
+    wait_served(cluster)
+    with pytest.raises(redis.ResponseError, match="internal error: a key of this command is quarantined"):
+        one.get("k")
+    with pytest.raises(redis.ResponseError, match="UNKNOWN internal error"):
+        one.sadd("unloggable", "x")
+    assert {found["key"] for found in one.execute_command("CRDT.CONFLICTS")} == {"k", "unloggable"}
+    cluster_wait(lambda: "a key is quarantined" in cluster.log(0, 500), "the log line")
+    assert "ZeroDivisionError" in cluster.log(0, 500)
+    assert one.delete("k") == 1
+    everywhere(cluster, lambda client: client.exists("k", "unloggable") == 0)
+    cluster.wait_ready()

@@ -67,5 +67,5 @@ class Node(sim.Node):
         """States of whole shards, in place of operations."""
         for shard in shards:
             if other.store.seen[shard]:
-                rows = [decode_row(encode(row)) for row in other.store.rows(shard)]
+                rows = [decode_row(row) for row in other.store.rows(shard)]
                 self.store.merge(shard, rows, dict(other.store.seen[shard]))

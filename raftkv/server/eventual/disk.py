@@ -16,12 +16,16 @@ from raftkv.config import Settings
 from raftkv.consensus.fork import ForkedWriter
 from raftkv.errors import RaftKVError
 from raftkv.eventual.saved import dump
+from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.stamps import REPLICA_BYTES
 from raftkv.eventual.store import Store
 from raftkv.offline.eventual import LOG, SNAPSHOTS, recover
+from raftkv.server.telemetry import internal_errors, logs
 
 TERM: Final = 1
 SALT_BYTES: Final = 8
+KEY_BYTES_LOGGED: Final = 256
+_log: Final = logs.get_logger("raftkv.server")
 
 
 @dataclass(slots=True)
@@ -35,18 +39,40 @@ class Saved:
     covered: int
     """The newest entry that a snapshot covers."""
     writing: int = 0
+    unchecked: int = 0
+    """After a failed snapshot: how many shards have yet to be searched for a key that cannot be encoded."""
 
     def care(self, log_bytes_max: int) -> bool:
         """Now and then: a snapshot when the log has grown. When it is there, the log is cut: then True, and it needs a sync."""
+        if self.unchecked:
+            self.unchecked -= 1
+            self.store.rows(self.unchecked)  # quarantines and reports such a key, which the child process cannot do
         if self.writer.running:
-            if self.writer.poll():
+            written = self.writer.poll()
+            if written is False and not self.unchecked:
+                _log.error("a snapshot of eventual databases failed", reason=str(self.writer.failure))
+                self.unchecked = SHARDS
+            if written:
                 self.covered = self.writing
                 self.log.compact_to(self.covered)  # one entry stays: an empty log would count from 1 again
                 return True
+        elif self.store.withheld:
+            return False  # only the log has the writes to those keys
         elif self.log.last_index > self.covered and self.log.bytes_on_disk > log_bytes_max:
             self.writing = self.log.last_index
             self.writer.start(self.writing, TERM, b"", lambda: dump(self.store))
         return False
+
+
+def report(error: Exception, database: int, key: bytes | None) -> None:
+    """Count and log an unexpected exception, and name the key that it put in quarantine."""
+    internal_errors.report("eventual", error, database=database)
+    if key is not None:
+        _log.error(
+            "a key is quarantined; snapshots of eventual databases pause until a peer restores it or it is deleted",
+            database=database,
+            quarantined=repr(key[:KEY_BYTES_LOGGED])[1:],
+        )
 
 
 def open_saved(
@@ -55,7 +81,7 @@ def open_saved(
 ) -> Saved:  # fmt: skip
     """Found, or new. Raises RaftKVError for what is damaged. ``draw`` gives random bytes."""
     place = Path(path)
-    store = Store(draw(REPLICA_BYTES), wall_ms)
+    store = Store(draw(REPLICA_BYTES), wall_ms, report)
     options = LogOptions(
         segment_bytes=settings.segment_bytes,
         fsync=settings.eventual_fsync,

@@ -12,15 +12,23 @@ from collections.abc import Callable
 from functools import partial
 from itertools import groupby
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.clock import Clock
 from raftkv.commands.registry import Context, Publish
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
-from raftkv.errors import BusyError, CommandError, NoLeaderError, ProtocolError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import (
+    BusyError,
+    CommandError,
+    InternalError,
+    NoLeaderError,
+    ProtocolError,
+    RaftKVError,
+    UnknownOutcomeError,
+)
 from raftkv.eventual.exchange import Exchange, Limits
-from raftkv.eventual.runner import EventualRunner
+from raftkv.eventual.runner import INTERRUPTED, EventualRunner
 from raftkv.eventual.saved import entry_of
 from raftkv.fast.plain import Lane
 from raftkv.machine.answers import Answered, Apart
@@ -31,7 +39,7 @@ from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.clients import LOCAL, Accounting, GroupTicket, Singles, Ticket, answer_apart
 from raftkv.server.eventual.disk import TERM, Saved
-from raftkv.server.telemetry import Logger
+from raftkv.server.telemetry import Logger, internal_errors
 from raftkv.server.writes import EVENTUAL_MARK, PARTS_S
 
 ASK_AGAIN_S: Final = 2.0
@@ -40,6 +48,8 @@ PARTED: Final = "this node is leaving the cluster: nothing was done; ask another
 HEIRS_POLL_S: Final = 0.005
 ANONYMOUS: Final = b"\0" * 16
 """The only session here: what is repeated may be done twice."""
+
+_Result = TypeVar("_Result")
 
 
 class _Early(NamedTuple):
@@ -280,13 +290,37 @@ class EventualDatabases:
             full=self.runner.full,
         )  # fmt: skip
 
+    def _execute(self, database: int, run: Callable[[Context], _Result], *, writes: bool) -> _Result:
+        """Run commands and capture their changes. Raises RaftKVError when their replies must not be sent."""
+        failed = self.store.failed_captures
+        try:
+            try:
+                result = run(self._context(database))
+            finally:
+                if writes:
+                    self.runner.finish(database)
+        except RaftKVError:
+            raise
+        except Exception as error:  # outside any one command: while replies were encoded, for example
+            self.store.report(error, database, None)
+            raise (UnknownOutcomeError(INTERRUPTED) if writes else InternalError()) from error
+        if self.store.failed_captures != failed:  # changes are captured per batch, so any of its writes may be lost
+            raise UnknownOutcomeError(INTERRUPTED)
+        return result
+
     def _run_singles(self, singles: Singles, started: float) -> None:
-        context = self._context(singles.database)
-        replies, missed = singles.run(self.runner, context)
-        unusual = [(place, singles.run_one(self.runner, context, place)) for place in range(len(replies), len(singles))]
+        def run(context: Context) -> tuple[list[bytes], int, list[tuple[int, Answered]]]:
+            replies, missed = singles.run(self.runner, context)
+            rest = range(len(replies), len(singles))
+            return replies, missed, [(place, singles.run_one(self.runner, context, place)) for place in rest]
+
+        try:
+            replies, missed, unusual = self._execute(singles.database, run, writes=singles.writes)
+        except RaftKVError as error:
+            singles.fail(error)
+            return
         answer = partial(self._answer_singles, singles, replies, unusual, started)
         if singles.writes:
-            self.runner.finish(singles.database)
             self._answer_when_written(answer)
         else:
             missed += sum(answered.misses for _, answered in unusual)
@@ -311,14 +345,14 @@ class EventualDatabases:
             if ticket.raw is None:
                 ticket.raw = encode_commands(ticket.commands)
         try:
-            results = self.runner.answer_apart(self._context(tickets[0].database), tickets, writes=writes)
+            run = partial(self.runner.answer_apart, askers=tickets, writes=writes)
+            results = self._execute(tickets[0].database, run, writes=writes)
         except RaftKVError as error:
             for ticket in tickets:
                 ticket.fail(error)
             return
         answer = partial(self._answer, tickets, results, started)
         if writes:
-            self.runner.finish(tickets[0].database)
             self._answer_when_written(answer)
         else:
             answer(None)
@@ -351,8 +385,7 @@ class EventualDatabases:
         commands = commands_in(group)
         if group.kind == TXN and (aborted := self.runner.abort(commands)) is not None:
             raise aborted
-        replies = self.runner.run(self._context(group.database), commands)
-        self.runner.finish(group.database)
+        replies = self._execute(group.database, partial(self.runner.run, commands=commands), writes=True)
         reply: Reply = replies if group.kind == TXN else replies[0]
         return reply if group.run is None else (encode(reply, 2), encode(reply, 3))
 
@@ -416,6 +449,8 @@ class EventualDatabases:
             self.exchange.receive(peer, data[len(EVENTUAL_MARK) :], self._clock.monotonic())
         except ProtocolError as error:
             self._log.error("a message about eventual databases is not understood", peer=peer, reason=error.message)
+        except Exception as error:  # noqa: BLE001 -- the exchange has logged what it applied, and asks for the rest again
+            internal_errors.report("eventual", error, peer=peer)
         if self._telling is None:
             self._telling = self._loop.call_soon(self._tell_more)
 

@@ -1,0 +1,98 @@
+"""Keys whose state on this node is unknown because an unexpected exception interrupted a change to them.
+
+A quarantined key is removed from memory, so nothing half-changed is served, replicated or written to a snapshot. Its
+operations are still logged and forwarded, so no write is lost. The quarantine ends when
+
+* a peer sends its state of the shard, and that state includes every operation on the key that this node has received;
+* a client deletes the key, which produces a *purge* operation; or
+* the node restarts and replays its log without the exception.
+
+A missing key means "deleted" in a shard's state. So while a shard has a quarantined key, the node does not send that
+shard's state, compare its digest, or write a snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+from raftkv.eventual import figures
+from raftkv.eventual.cells import Cell
+from raftkv.eventual.contents import NAMES, TEXT
+from raftkv.eventual.entries import Entry, Mark
+from raftkv.eventual.operations import CellRow, Change, Cut, KeyRow, Operation, Part, SumRow
+from raftkv.eventual.stamps import Stamp, Vector, contains, covers, hear, join, replica_of
+
+Report: TypeAlias = Callable[[Exception, int, bytes | None], None]
+"""Receives an unexpected exception, the database, and the key if that is being quarantined."""
+
+
+def reraise(error: Exception, _database: int, _key: bytes | None) -> None:
+    """The :data:`Report` of tools and simulators, which must fail on a bug instead of surviving it."""
+    raise error
+
+
+class Quarantined:
+    """What a node tracks about a quarantined key in order to restore or delete it."""
+
+    def __init__(self, database: int, key: bytes, seen: Vector) -> None:
+        self.database = database
+        self.key = key
+        self.vector = dict(seen)
+        """Covers every operation received here that may have changed the key."""
+        self._sums: dict[tuple[int, bytes, Stamp], Cut] = {}
+        """The latest total of each sum by kind, element and epoch. A delete must name sums; it need not name writes."""
+
+    def note_mark(self, mark: Mark | None) -> None:
+        """Track the sums that were in memory when the exception occurred."""
+        if isinstance(mark, Entry):
+            cells = [(kind, *item) for kind, content in mark.contents.items() for item in content.marks.items()]
+        else:
+            cells = [(TEXT, b"", mark)]
+        for kind, element, cell in cells:
+            if isinstance(cell, Cell):
+                for epoch, one in cell.sums.items():
+                    if covers(self.vector, epoch):
+                        # The interrupted change may have left a stamp that no operation has.
+                        stamp = min(one.stamp, self.vector[replica_of(epoch)])
+                        self._note_sum(kind, element, Cut(epoch, stamp, figures.packed(one.total)))
+
+    def note_operation(self, operation: Operation) -> None:
+        """Track an operation that is logged but not applied."""
+        hear(self.vector, operation.stamp)
+        for part in operation.parts:
+            for change in part.changes:
+                if change.total is not None:
+                    self._note_sum(part.kind, change.element, Cut(change.total[0], operation.stamp, change.total[1]))
+
+    def note_row(self, row: KeyRow, theirs: Vector) -> None:
+        """Track a peer's state that is logged but not merged."""
+        join(self.vector, theirs.values())
+        for kind, cells in row.parts:
+            for cell in cells:
+                for one in cell.sums:
+                    self._note_sum(kind, cell.element, Cut(one.epoch, one.stamp, one.total))
+
+    def _note_sum(self, kind: int, element: bytes, latest: Cut) -> None:
+        known = self._sums.get((kind, element, latest.epoch))
+        if known is None or known.stamp <= latest.stamp:
+            self._sums[kind, element, latest.epoch] = latest
+
+    def purge(self, stamp: Stamp, seen: Vector) -> Operation:
+        """The operation that deletes everything at the key that ``seen`` covers, without reading the key."""
+        parts = [Part(kind, [], wiped=True) for kind in range(len(NAMES))]
+        for (kind, element, _), cut in self._sums.items():
+            parts[kind].changes.append(Change(element, cuts=[cut]))
+        return Operation(stamp, self.database, self.key, parts, context=list(seen.values()))
+
+    def is_purged_by(self, operation: Operation) -> bool:
+        """Whether nothing of the key is left after ``operation``."""
+        return operation.purges and contains({replica_of(one): one for one in operation.context}, self.vector)
+
+    def tombstones(self) -> KeyRow:
+        """The state of the purged key: its cut sums, which a concurrent increment may continue."""
+        parts: dict[int, dict[bytes, CellRow]] = {}
+        for (kind, element, epoch), cut in self._sums.items():
+            cell = parts.setdefault(kind, {}).setdefault(element, CellRow(element, []))
+            cell.sums.append(SumRow(epoch, cut.stamp, cut.total, cut.stamp, cut.total))
+        return KeyRow(self.database, self.key, [(kind, list(cells.values())) for kind, cells in parts.items()])

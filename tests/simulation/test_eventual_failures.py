@@ -1,0 +1,274 @@
+"""Unexpected exceptions in eventual databases: the node goes on, and memory never disagrees with the log."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+import raftkv.eventual.store
+from chaos.sim.eventual import DATABASE, EventualWorld, Node, command
+from raftkv.errors import InternalError, InvariantError, UnknownOutcomeError
+from raftkv.eventual import contents
+from raftkv.eventual.capture import Capture
+from raftkv.eventual.cells import Cell
+from raftkv.eventual.entries import Entry
+from raftkv.eventual.saved import dump, load, replay
+from raftkv.eventual.store import Store
+from raftkv.eventual.view import View
+from raftkv.store.zset import ZSet
+
+
+class InjectedError(Exception):
+    pass
+
+
+@pytest.fixture
+def reports(monkeypatch):
+    """The keys that stores report, None for a failure without a quarantine. Other exceptions fail the test."""
+    found = []
+
+    def report(error, _database, key):
+        if not isinstance(error, InjectedError):
+            raise error
+        found.append(key)
+
+    monkeypatch.setattr("chaos.sim.eventual.Store", lambda replica, wall_ms: Store(replica, wall_ms, report))
+    return found
+
+
+def inject(monkeypatch, owner, name, fails, *, after=False):
+    """Make a function raise whenever ``fails`` holds for its arguments, before or after it does its work."""
+    original = getattr(owner, name)
+
+    def broken(*arguments, **options):
+        if not fails(*arguments):
+            return original(*arguments, **options)
+        if after:
+            original(*arguments, **options)
+        raise InjectedError
+
+    monkeypatch.setattr(owner, name, broken)
+
+
+def poison(monkeypatch):
+    """The known class of bug: a value that cannot be shown once it has met an increment."""
+    inject(monkeypatch, contents, "shown", lambda cell, _: cell.sums and b"poison" in cell.writes.values())
+
+
+def replayed(member):
+    copy = Node(member.world.wall)
+    for entry in member.entries:
+        replay(copy.store, entry)
+    return copy
+
+
+def assert_healthy(world):
+    members = list(world.members.values())
+    for member in members:
+        assert not member.store.withheld
+        assert member.content() == members[0].content() == replayed(member).content()
+        assert member.digests() == members[0].digests()
+
+
+def poisoned_world(monkeypatch, seed=1):
+    poison(monkeypatch)
+    world = EventualWorld(seed)
+    world.members["n1"].run("SET", "{k}other", "kept")
+    world.members["n1"].run("SET", "k", "poison")
+    world.members["n2"].run("INCRBY", "k", 5)
+    world.settle(0.2)
+    return world
+
+
+# ------------------------------------------------------------------ commands
+def test_a_command_that_fails_before_any_change_was_not_executed(monkeypatch, reports):
+    world = EventualWorld(1)
+    inject(monkeypatch, View, "typed", lambda _, key, _kind: key == b"k")
+    assert isinstance(world.members["n1"].run("SADD", "k", "x"), InternalError)
+    assert reports == [None]
+    assert world.members["n1"].entries == []
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("ZADD", "z", 2, "b", 3, "bad", 4, "d"),
+        ("EVAL", "for _, m in ipairs{'b', 'bad', 'd'} do redis.pcall('ZADD', 'z', 2, m) end", 0),
+    ],
+)
+def test_what_a_failed_command_changed_is_logged_and_replicated(monkeypatch, reports, words):
+    world = EventualWorld(1)
+    node = world.members["n1"]
+    node.run("ZADD", "z", 1, "a")
+    inject(monkeypatch, ZSet, "add", lambda _, member, _score: member == b"bad")
+    reply = node.run(*words)
+    assert isinstance(reply, UnknownOutcomeError)
+    assert "internal error" in str(reply)
+    assert reports == [None]
+    world.settle(0.2)
+    assert_healthy(world)
+    assert world.members["n3"].run("ZRANGE", "z", 0, -1) == [b"a", b"b"]
+
+
+def test_a_container_that_a_command_left_inconsistent_is_rebuilt(monkeypatch, reports):
+    world = EventualWorld(1)
+    node = world.members["n1"]
+    node.run("ZADD", "z", 1, "a")
+
+    def half_added(self, member, score):
+        self._note(member, None)
+        self._scores[member] = score  # and not in the index by score
+        raise InjectedError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(contents.Scores, "add", half_added)
+        node.run("ZADD", "z", 2, "b")
+    world.settle(0.2)
+    assert_healthy(world)
+    assert node.run("ZRANGE", "z", 0, -1) == [b"a", b"b"]
+
+
+def test_a_change_that_cannot_be_logged_is_discarded_and_a_peer_restores_the_key(monkeypatch, reports):
+    world = EventualWorld(1)
+    node = world.members["n1"]
+    node.run("HSET", "h", "f", "old")
+    with monkeypatch.context() as patch:
+        inject(patch, raftkv.eventual.store, "encode", lambda _: True)
+        node.run("HSET", "h", "f", "new")
+    assert (reports, node.store.failed_captures) == ([b"h"], 1)
+    assert "internal error" in str(node.run("HGET", "h", "f"))
+    world.settle(1)
+    assert_healthy(world)
+    assert node.run("HGET", "h", "f") == b"old"
+
+
+# ------------------------------------------------------------------ merges and replay
+def test_a_key_that_cannot_be_merged_is_reported_and_other_keys_go_on(monkeypatch, reports):
+    world = poisoned_world(monkeypatch)
+    assert reports == [b"k"] * 3
+    world.members["n3"].run("SET", "{k}later", "too")
+    world.settle(3)
+    for member in world.members.values():
+        for words in (("GET", "k"), ("SET", "k", 1), ("EVAL", "return redis.call('INCR', 'k')", 0)):
+            assert "internal error" in str(member.run(*words))
+        assert member.run("MGET", "{k}other", "{k}later") == [b"kept", b"too"]
+        assert [one.key for one in member.store.conflicts.of(DATABASE) if one.reason == "internal error"] == [b"k"]
+        with pytest.raises(InvariantError, match="quarantined"):
+            b"".join(dump(member.store))
+
+
+@pytest.mark.parametrize("words", [("DEL", "k", "k"), ("UNLINK", "k"), ("FLUSHDB",), ("FLUSHALL",)])
+def test_deleting_the_key_on_one_node_ends_the_quarantine_everywhere(monkeypatch, reports, words):
+    world = poisoned_world(monkeypatch)
+    assert world.members["n3"].run(*words) in (1, "OK")
+    world.settle(0.2)
+    assert_healthy(world)  # which includes a replay that fails again
+    assert world.members["n1"].run("GET", "k") is None
+    assert world.members["n2"].run("INCR", "k") == 1
+    world.settle(2)
+    assert_healthy(world)
+
+
+def test_a_delete_spares_the_increments_that_it_did_not_see(monkeypatch, reports):
+    world = EventualWorld(1)
+    world.members["n2"].run("INCRBY", "k", 5)
+    with monkeypatch.context() as patch:
+        inject(patch, Entry, "apply", lambda _, _operation, home: home.clock is world.members["n1"].store.clock)
+        world.settle(0.1)
+    world.members["n1"].run("DEL", "k")
+    world.members["n2"].run("INCRBY", "k", 2)
+    world.settle(0.3)
+    assert_healthy(world)
+    assert world.members["n1"].run("GET", "k") == b"2"
+
+
+def test_a_node_starts_with_a_failing_replay_and_a_fixed_build_has_every_write(monkeypatch, reports):
+    with monkeypatch.context() as patch:
+        world = poisoned_world(patch)
+        world.crash("n1", lost=(0,))
+        assert world.members["n1"].run("GET", "{k}other") == b"kept"
+        assert "internal error" in str(world.members["n1"].run("GET", "k"))
+    world.crash("n1", lost=(0,))
+    assert world.members["n1"].run("GET", "k") == b"poison"
+    world.settle(3)
+    assert_healthy(world)
+
+
+def test_a_snapshot_with_a_key_that_cannot_be_merged_loads(monkeypatch, reports):
+    world = EventualWorld(1)
+    world.members["n1"].run("MSET", "k", "poison", "{k}other", "kept")
+    world.members["n2"].run("INCR", "k")
+    world.settle(0.2)
+    poison(monkeypatch)
+    copy = Node(world.wall)
+    load(copy.store, dump(world.members["n1"].store))
+    assert reports == [b"k"]
+    assert copy.content() == {b"{k}other": (("string", b"kept"), None)}
+
+
+def test_a_shard_with_a_quarantined_key_is_withheld_from_a_member_that_needs_it_whole(monkeypatch, reports):
+    world = EventualWorld(1, nodes=2, drain_threshold=1)
+    one, two = world.members.values()
+    one.run("SET", "k", "old")
+    world.settle(0.2)
+    world.sever("n1", "n2")
+    for key in ("k", "{k}a", "elsewhere"):
+        one.run("SET", key, "new")
+    with monkeypatch.context() as patch:
+        inject(patch, raftkv.eventual.store, "_row", lambda _number, view, key, _mark: key == b"k")
+        assert None in one.digests()
+    written_ms = world.wall.ms
+    world.settle(0.2)
+    one.run("SET", "{k}b", "new")
+    world.settle(2)
+    assert two.run("MGET", "k", "{k}a", "{k}b", "elsewhere") == [b"old", None, None, b"new"]
+    assert not two.exchange.has_heard("n1", written_ms)
+    assert not one.exchange.holding(one.exchange.feed.head)
+    one.run("DEL", "k")
+    world.settle(1)
+    assert_healthy(world)
+    assert two.run("MGET", "k", "{k}a", "{k}b") == [None, b"new", b"new"]
+
+
+# ------------------------------------------------------------------ anywhere
+SITES = (
+    (contents, "shown"),
+    (contents.Content, "put"),
+    (Cell, "apply"),
+    (Cell, "merge"),
+    (Entry, "tidy"),
+    (Entry, "row"),
+    (Entry, "bury"),
+    (View, "put"),
+    (View, "set"),
+    (View, "touch"),
+    (Capture, "operation"),
+    (ZSet, "add"),
+    (contents.Elements, "append"),
+    (contents.Hash, "update"),
+)
+
+
+@pytest.mark.parametrize("seeds", [range(14), pytest.param(range(14, 1500), marks=pytest.mark.soak)], ids=str)
+def test_exceptions_anywhere_leave_nodes_that_agree_with_their_logs_and_each_other(monkeypatch, reports, seeds):
+    for seed in seeds:
+        world = EventualWorld(seed, drain_threshold=(3, 10_000)[seed % 2], drain_delay_s=0.01)
+        random = Random(seed)
+        with monkeypatch.context() as patch:
+            for site in random.sample(SITES, 4):
+                inject(patch, *site, lambda *_, dice=random: dice.random() < 0.02, after=random.random() < 0.5)
+            for _ in range(150):
+                world.members[random.choice(world.names)].run(*command(random))
+                if random.random() < 0.1:
+                    random.choice((world.sever, world.heal))(*random.sample(world.names, 2))
+                world.step()
+        for member in world.members.values():
+            held = member.store.views[DATABASE].quarantined
+            logged = {key: value for key, value in replayed(member).content().items() if key not in held}
+            assert member.content() == logged, f"seed {seed}"
+            if held:
+                member.run("DEL", *held)
+        world.settle(0.5)
+        assert_healthy(world)
+    assert len(reports) > len(seeds)
