@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import heapq
 from collections import deque
 from collections.abc import Iterator
 from sys import getsizeof
@@ -12,7 +11,7 @@ from raftkv.errors import WrongTypeError
 from raftkv.eventual.contents import PLAIN, Home
 from raftkv.eventual.shards import SHARDS, shard_of
 from raftkv.eventual.stamps import HybridClock
-from raftkv.store.keyspace import HEAP_SLACK, Database, Keyspace
+from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.slots import key_slot
 from raftkv.store.weights import KEY_BYTES
 
@@ -125,16 +124,13 @@ class View(Database):
                 self.ledger.stored(key, value)
         if value is None:
             bucket.pop(key, None)
-            self._expires.pop(key, None)
+            self._drop_deadline(key)
         else:
             bucket[key] = value
             if not at_ms:
-                self._expires.pop(key, None)
+                self._drop_deadline(key)
             elif self._expires.get(key) != at_ms:
-                self._expires[key] = at_ms
-                heapq.heappush(self._heap, (at_ms, key))
-                if len(self._heap) > HEAP_SLACK:
-                    self._trim_heap()
+                self._set_deadline(key, at_ms)
         self.size += len(bucket) - before
 
     def drop(self, key: bytes) -> Mark | None:
@@ -147,8 +143,7 @@ class View(Database):
 
     def due(self, until_ms: int) -> Iterator[tuple[int, bytes]]:
         """Keys that expired before ``until_ms``, each once."""
-        heap = self._heap
-        while heap and heap[0][0] <= until_ms:
-            at_ms, key = heapq.heappop(heap)
-            if self._expires.get(key) == at_ms:
-                yield at_ms, key
+        while keys := self._by_deadline.due(until_ms, 1):
+            at_ms = self._expires[keys[0]]
+            self._by_deadline.discard(at_ms, keys[0])
+            yield at_ms, keys[0]

@@ -8,6 +8,7 @@
   what other members have noted;
 * a :class:`Ledger` knows size and use of each key while memory is limited, :func:`weigh` what strings take, and
   :func:`delete_keys` evicts;
+* an :class:`ExpiryIndex` keeps the keys of a database in order of their deadlines;
 * :func:`stream_node` writes a part of a stream as Redis has it in its files;
 * :func:`take` reads the sockets of many clients, whose :class:`Seat` it keeps up to date, and :func:`answer` writes to
   them;
@@ -32,6 +33,7 @@ try:
     if os.environ.get("RAFTKV_FAST_PATH") == "python":
         raise ImportError
     from raftkv.fast._fast import (
+        ExpiryIndex,
         Ledger,
         Seat,
         answer,
@@ -66,12 +68,14 @@ except ImportError:
         stream_node,
         take,
     )
+    from raftkv.fast.plain_expiry_index import ExpiryIndex
     from raftkv.fast.plain_ledger import Ledger, weigh
 
 FORM: Final = "python" if run is plain.run else "c"
 
 __all__ = [
     "FORM",
+    "ExpiryIndex",
     "Ledger",
     "Seat",
     "answer",

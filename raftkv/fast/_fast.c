@@ -248,18 +248,18 @@ static Outcome run_rows(Run *run, PyObject *rows, PyObject *replies)
 
 enum { DATABASE_ARGUMENTS = 13 };
 
-/* What these functions end with: proto, slots, deadlines, heap, changed, told, now_ms, set_type, zset_type, room,
+/* What these functions end with: proto, slots, deadlines, order, changed, told, now_ms, set_type, zset_type, room,
  * eventual, awaited, ledger. */
 static int begin(Run *run, PyObject *const *args)
 {
     int beyond = 0;
-    if (!PyList_CheckExact(args[1]) || !PyDict_CheckExact(args[2]) || !PyList_CheckExact(args[3])) {
+    if (!PyList_CheckExact(args[1]) || !PyDict_CheckExact(args[2]) || !Py_IS_TYPE(args[3], &ExpiryIndexType)) {
         PyErr_SetString(PyExc_TypeError, "these are no parts of a database");
         return 0;
     }
     run->slots = args[1];
     run->deadlines = args[2];
-    run->heap = args[3];
+    run->order = (ExpiryIndex *)args[3];
     run->changed = NULL;
     if (PyByteArray_CheckExact(args[4]) && PyByteArray_GET_SIZE(args[4]) == SLOTS)
         run->changed = PyByteArray_AS_STRING(args[4]);
@@ -423,7 +423,7 @@ static int constants_begin(void)
             return 0;
     if (!(name_ping = PyBytes_FromString("PING")))
         return 0;
-    return (deque_type = attribute_of("collections", "deque")) && (heappush = attribute_of("heapq", "heappush"));
+    return (deque_type = attribute_of("collections", "deque")) != NULL;
 }
 
 PyMODINIT_FUNC PyInit__fast(void)
@@ -432,7 +432,8 @@ PyMODINIT_FUNC PyInit__fast(void)
     crc16_begin();
     if (!constants_begin() || !commands_begin() || !(module = PyModule_Create(&MODULE)))
         return NULL;
-    if (!PyModule_AddType(module, &SeatType) && !PyModule_AddType(module, &LedgerType))
+    if (!PyModule_AddType(module, &SeatType) && !PyModule_AddType(module, &LedgerType) &&
+        !PyModule_AddType(module, &ExpiryIndexType))
         return module;
     Py_DECREF(module);
     return NULL;

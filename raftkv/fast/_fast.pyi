@@ -12,5 +12,6 @@ from raftkv.fast.plain import run_each as run_each
 from raftkv.fast.plain import scan as scan
 from raftkv.fast.plain import stream_node as stream_node
 from raftkv.fast.plain import take as take
+from raftkv.fast.plain_expiry_index import ExpiryIndex as ExpiryIndex
 from raftkv.fast.plain_ledger import Ledger as Ledger
 from raftkv.fast.plain_ledger import weigh as weigh

@@ -9,7 +9,7 @@
 #ifndef RAFTKV_DATABASE_H
 #define RAFTKV_DATABASE_H
 
-#include "ledger.h"
+#include "expiry_index.h"
 #include <stdint.h>
 
 enum {
@@ -25,7 +25,7 @@ typedef enum { FAILED = -1, UNUSUAL = 0, DONE = 1 } Outcome;
 typedef struct {
     PyObject *slots;     /* list of SLOTS dicts */
     PyObject *deadlines; /* dict: key to ms since the epoch */
-    PyObject *heap;      /* list of (ms, key) for heapq */
+    ExpiryIndex *order;  /* the same deadlines, sorted */
     char *changed;       /* SLOTS bytes; NULL: only reads are allowed */
     PyObject *told;      /* list that gets each changed key; NULL: nobody asks */
     PyObject *awaited;   /* dict of keys whose writes are UNUSUAL: somebody has to hear of each at once; NULL: none */
@@ -155,7 +155,11 @@ static inline Outcome keep(Run *run, int slot, PyObject *key, PyObject *value)
 
 static inline Outcome forget_deadline(const Run *run, PyObject *key)
 {
-    return !deadline_of(run, key) || !PyDict_DelItem(run->deadlines, key) ? DONE : FAILED;
+    long long deadline = deadline_of(run, key);
+    if (!deadline)
+        return DONE;
+    expiry_discard(run->order, deadline, key);
+    return PyDict_DelItem(run->deadlines, key) ? FAILED : DONE;
 }
 
 /* Store a value without a deadline. */

@@ -5,8 +5,6 @@
 
 #include "database.h"
 
-static PyObject *heappush;
-
 /* ---------------------------------------------------------------- existence */
 static Outcome exists(Run *run, const Call *call)
 {
@@ -72,16 +70,16 @@ static inline long long life_of(const Word *name, const Word *number)
 /* Let the first key, which is there, expire so many milliseconds from now. */
 static Outcome set_deadline(Run *run, const Call *call, long long life_ms)
 {
-    PyObject *at = PyLong_FromLongLong(run->now_ms + life_ms), *entry = at ? PyTuple_Pack(2, at, call->key) : NULL;
-    PyObject *arguments[] = {run->heap, entry}, *pushed = NULL;
+    long long before = deadline_of(run, call->key), at_ms = run->now_ms + life_ms;
+    PyObject *at = PyLong_FromLongLong(at_ms);
     Outcome outcome = FAILED;
-    if (entry && !PyDict_SetItem(run->deadlines, call->key, at) &&
-        (pushed = PyObject_Vectorcall(heappush, arguments, 2, NULL)))
-        outcome = DONE;
+    if (at && !PyDict_SetItem(run->deadlines, call->key, at)) {
+        if (before)
+            expiry_discard(run->order, before, call->key);
+        outcome = expiry_add(run->order, at_ms, call->key) ? DONE : FAILED;
+    }
     tell(run, call->slot, call->key);
     Py_XDECREF(at);
-    Py_XDECREF(entry);
-    Py_XDECREF(pushed);
     return outcome;
 }
 

@@ -37,6 +37,7 @@ from raftkv.machine.batch import (
     groups,
     stamp_of,
 )
+from raftkv.machine.expiry import Expiry
 from raftkv.machine.image import VERSION, Staging, State, encode_state
 from raftkv.machine.memory import MEMORY, Memory
 from raftkv.machine.modes import become_eventual
@@ -58,8 +59,6 @@ from raftkv.store.dump import dump
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.versions import V1
 
-EXPIRE_PER_ENTRY: Final = 200
-"""Due keys removed by one entry in each database; the rest (invisible already) waits for the next ones."""
 SESSION_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """A session's reply is encoded and kept on every replica; a larger one is answered with an error instead."""
 
@@ -89,6 +88,7 @@ class StateMachine:
         """The highest version of any entry applied (:mod:`raftkv.versions`)."""
         self._digest = StateDigest(self.keyspace)
         self.audit = Audit(self._digest, digest_interval)
+        self._expiry = Expiry()
         self.expired_keys = 0
         self.alarms = Alarms()
         self.runner = Runner()
@@ -144,6 +144,7 @@ class StateMachine:
         self.cluster_version = max(self.cluster_version, entry[1])
         self.keyspace.now_ms = self.stamp_ms
         self.keyspace.local = False
+        self.expired_keys += self._expiry.before(self.keyspace, entry[1])
         self._pass_time()
         prepared = self._prepared.pop(id(entry), None)
         known = prepared[1] if prepared is not None and prepared[0] is entry else None
@@ -164,15 +165,15 @@ class StateMachine:
                 context.db_index = group.database
                 self.runner.answer(context, group.data, group.commands, 0, 0)
                 results.append(None)
+        if self._expiry.has_backlog:
+            self.expired_keys += self._expiry.after(self.keyspace)
+            if self.runner.serve is not None:
+                self.runner.serve(context)
         self.audit.after(index, self.waiting.sum + sum([one.sum for one in self.parts.values()]))
         return results
 
     def _pass_time(self) -> None:
         now_ms = self.stamp_ms
-        for database in self.keyspace.expiring():
-            due = database.next_expiry_ms
-            if due is not None and due <= now_ms:
-                self.expired_keys += database.expire_due(EXPIRE_PER_ENTRY)
         if self.sessions.by_id:
             self.sessions.collect(now_ms)
         if self.receipts.by_name:

@@ -44,7 +44,7 @@ from raftkv.machine.runner import Runner
 from raftkv.machine.sessions import Sessions
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
-from raftkv.store.keyspace import DATABASES, HEAP_SLACK, Keyspace, type_name
+from raftkv.store.keyspace import DATABASES, Keyspace, type_name
 
 ASK: Final = b"ASK"
 LEAVE: Final = b"LEAVE"
@@ -53,6 +53,8 @@ GONE: Final = b"GONE"
 OVER: Final = b"OVER"
 HOME_BYTES_MAX: Final = 64
 DIGITS_MAX: Final = 20
+HEAP_SLACK: Final = 64
+"""Stale items tolerated in the heap of timeouts, beyond twice the live ones, before it is rebuilt."""
 
 
 class UnblockedError(CommandError):

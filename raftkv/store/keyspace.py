@@ -9,7 +9,7 @@ A database is 16384 small dicts, one per hash slot, and not one big dict, for fo
 
 Time: every look-up compares expiry with :attr:`Keyspace.now_ms`, which the state machine sets from the
 stamp of the entry it applies (or of the read it serves). An expired key is invisible at once and removed
-later by :meth:`Database.expire_due`, which runs inside apply and so at the same entry on every replica.
+later, inside apply (:mod:`raftkv.machine.expiry`), and so at the same entry on every replica.
 A look-up that finds a deadline over notes it (:attr:`Keyspace.met_ms`): a read may be ahead of the log.
 
 Iteration order anywhere is insertion order, never hash order: two replicas give the same answer.
@@ -17,7 +17,6 @@ Iteration order anywhere is insertion order, never hash order: two replicas give
 
 from __future__ import annotations
 
-import heapq
 from binascii import crc_hqx
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -27,7 +26,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias
 from raftkv.documents.document import Document
 from raftkv.documents.indexes import Collections
 from raftkv.errors import CommandError, WrongTypeError
-from raftkv.fast import Ledger, delete_keys, patch, run, run_each, weigh
+from raftkv.fast import ExpiryIndex, Ledger, delete_keys, patch, run, run_each, weigh
 from raftkv.store.kinds import kind_of
 from raftkv.store.library import Library
 from raftkv.store.sets import IndexedSet
@@ -46,9 +45,6 @@ Value: TypeAlias = "bytes | deque[bytes] | dict[bytes, bytes] | IndexedSet | ZSe
 """string, list, hash, set, sorted set, stream, JSON document."""
 
 DATABASES: Final = 16
-HEAP_SLACK: Final = 64
-"""Stale expiry-heap items tolerated beyond twice the live ones before the heap is rebuilt."""
-
 REPLIES_ENOUGH: Final = 64 * 1024
 """One go of :meth:`Database.run` ends after so many bytes of replies, and does no command with a longer one."""
 
@@ -89,9 +85,9 @@ class Database:
 
     __slots__ = (
         "_buckets",
+        "_by_deadline",
         "_dirty",
         "_expires",
-        "_heap",
         "_keyspace",
         "awaited",
         "collections",
@@ -105,7 +101,8 @@ class Database:
         self._buckets: list[dict[bytes, Any]] = []
         self._dirty = bytearray()
         self._expires: dict[bytes, int] = {}
-        self._heap: list[tuple[int, bytes]] = []
+        self._by_deadline = ExpiryIndex()
+        """The same deadlines in order. :meth:`_set_deadline` and :meth:`_drop_deadline` keep the two in step."""
         self.size = 0
         self.watched: Callable[[bytes], None] | None = None
         """Called with each changed key while any key of this database is watched; else None."""
@@ -177,7 +174,7 @@ class Database:
         if writes and not self._buckets:
             self._allocate()
         return (
-            self._buckets or _NO_KEYS, self._expires, self._heap, self._dirty if writes else None,
+            self._buckets or _NO_KEYS, self._expires, self._by_deadline, self._dirty if writes else None,
             None if self.watched is None and self.collections is None else told,
             self._keyspace.now_ms, IndexedSet, ZSet, REPLIES_ENOUGH, self.eventual,
             self.awaited, self.ledger,
@@ -190,8 +187,6 @@ class Database:
         if self.watched is not None:
             for key in told:
                 self.watched(key)
-        if len(self._heap) > HEAP_SLACK:
-            self._trim_heap()
 
     def raw(self, key: bytes) -> Any:
         """The value, also when its deadline is over and it was not removed yet."""
@@ -232,8 +227,8 @@ class Database:
         self._dirty[slot] = 1
         if self.collections is not None:
             self.collections.note_each((key,), self.raw)
-        if self._expires:
-            self._expires.pop(key, None)
+        if key in self._expires:
+            self._drop_deadline(key)
         if self.watched is not None:
             self.watched(key)
         if self.awaited is not None and key in self.awaited:
@@ -268,7 +263,7 @@ class Database:
         self.size -= 1
         if self.ledger is not None:
             self.ledger.forget(key)
-        at_ms = self._expires.pop(key, None)
+        at_ms = self._drop_deadline(key)
         self.touch(key)
         return at_ms is None or at_ms > self._keyspace.now_ms
 
@@ -311,34 +306,37 @@ class Database:
         if at_ms <= self._keyspace.now_ms:
             self.delete(key)
             return
-        self._expires[key] = at_ms
+        self._set_deadline(key, at_ms)
         self.touch(key)
-        heapq.heappush(self._heap, (at_ms, key))
-        self._trim_heap()
 
-    def _trim_heap(self) -> None:
-        if len(self._heap) > 2 * len(self._expires) + HEAP_SLACK:
-            self._heap = [(when, name) for name, when in self._expires.items()]
-            heapq.heapify(self._heap)
+    def _set_deadline(self, key: bytes, at_ms: int) -> None:
+        before = self._expires.get(key)
+        if before is not None:
+            self._by_deadline.discard(before, key)
+        self._by_deadline.add(at_ms, key)
+        self._expires[key] = at_ms
+
+    def _drop_deadline(self, key: bytes) -> int | None:
+        at_ms = self._expires.pop(key, None)
+        if at_ms is not None:
+            self._by_deadline.discard(at_ms, key)
+        return at_ms
 
     def persist(self, key: bytes) -> bool:
         """Remove the expiry; True if there was one."""
         if self.expire_at(key) is None:
             return False
-        del self._expires[key]
+        self._drop_deadline(key)
         self.touch(key)
         return True
 
+    def due_keys(self, limit: int) -> list[bytes]:
+        """At most ``limit`` expired keys, in order of (deadline, key)."""
+        return self._by_deadline.due(self._keyspace.now_ms, limit)
+
     def expire_due(self, limit: int) -> int:
-        """Remove at most ``limit`` keys that are due, in order of (time, key). Returns how many."""
-        removed = 0
-        heap, now_ms = self._heap, self._keyspace.now_ms
-        while heap and heap[0][0] <= now_ms and removed < limit:
-            at_ms, key = heapq.heappop(heap)
-            if self._expires.get(key) == at_ms:
-                self.delete(key)
-                removed += 1
-        return removed
+        """Remove the keys of :meth:`due_keys`. Returns how many."""
+        return self.delete_all(self.due_keys(limit))
 
     @property
     def now_ms(self) -> int:
@@ -347,8 +345,8 @@ class Database:
 
     @property
     def next_expiry_ms(self) -> int | None:
-        """A lower bound of the next key's expiry; None when nothing expires."""
-        return self._heap[0][0] if self._heap else None
+        """The earliest deadline; None when nothing expires."""
+        return self._by_deadline.first_ms()
 
     @property
     def expires_count(self) -> int:
@@ -362,11 +360,10 @@ class Database:
 
     def draw_expiring(self, count: int, rng: Random) -> list[bytes]:
         """About so many keys that have an expiry, by chance; all if there are no more."""
-        expires, heap = self._expires, self._heap
-        if count >= len(expires):
-            return list(expires)
-        drawn = rng.choices(heap, k=count * len(heap) // len(expires))
-        return [key for at_ms, key in drawn if expires.get(key) == at_ms]
+        if count >= len(self._expires):
+            return list(self._expires)
+        key_at, random = self._by_deadline.key_at, rng.random
+        return [key_at(random()) for _ in range(count)]
 
     # ---------------------------------------------------------------- memory
     @property
@@ -446,7 +443,7 @@ class Database:
             self.collections.empty()
         self._buckets = []
         self._expires = {}
-        self._heap = []
+        self._by_deadline = ExpiryIndex()
         self.size = 0
         self.ledger = ledger
 
@@ -463,8 +460,10 @@ class Database:
     def restore_expiries(self, expiries: dict[bytes, int]) -> None:
         """Set the expiries of all restored keys; due ones stay until :meth:`expire_due` (loading a snapshot)."""
         self._expires = expiries
-        self._heap = [(at_ms, key) for key, at_ms in expiries.items()]
-        heapq.heapify(self._heap)
+        self._by_deadline = ExpiryIndex()
+        add = self._by_deadline.add
+        for key, at_ms in expiries.items():
+            add(at_ms, key)
 
     def release(self, limit: int) -> int:
         """Give up to ``limit`` slots, or some more expiries, back to the system; how many. It is no database any more.
@@ -472,10 +471,10 @@ class Database:
         To free a million keys at once takes tenths of a second.
         """
         self.ledger = None
-        expired = min(len(self._heap), len(self._expires), EXPIRIES_PER_SLOT * limit)
+        expired = min(len(self._expires), EXPIRIES_PER_SLOT * limit)
         for _ in range(expired):
             self._expires.popitem()
-        del self._heap[len(self._heap) - expired :]
+        self._by_deadline.truncate(len(self._expires))
         slots = min(len(self._buckets), limit - expired // EXPIRIES_PER_SLOT)
         del self._buckets[len(self._buckets) - slots :]
         return slots + -(-expired // EXPIRIES_PER_SLOT)
@@ -510,8 +509,12 @@ class Keyspace:
         self.met_ms = max(self.met_ms, at_ms)
 
     def expiring(self) -> list[Database]:
-        """Those in which something may expire. Asked for at every entry: without a call for each database."""
-        return [one for one in self.databases if one._heap]
+        """The databases in which some key has a deadline."""
+        return [one for one in self.databases if one._expires]
+
+    def overdue(self) -> list[Database]:
+        """The databases that hold expired keys."""
+        return [one for one in self.databases if one._expires and one.due_keys(1)]
 
     def swap(self, a: int, b: int) -> None:
         """Exchange two databases (SWAPDB).

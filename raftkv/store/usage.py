@@ -53,9 +53,9 @@ class Usage:
 
     @property
     def used(self) -> int:
-        """Bytes, as of the last :meth:`settle`. A deadline counts twice: the heap keeps as many that are void."""
+        """Bytes, as of the last :meth:`settle`."""
         database = self.database
-        keys, deadlines = database.key_bytes * database.size, 2 * DEADLINE_BYTES * database.expires_count
+        keys, deadlines = database.key_bytes * database.size, DEADLINE_BYTES * database.expires_count
         return self.ledger.total + keys + deadlines + self._indexes
 
     def count(self, keys: int) -> None:

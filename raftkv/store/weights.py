@@ -23,8 +23,8 @@ KEY_BYTES: Final = 40
 """A key's share of the dict of its slot,"""
 NOTE_BYTES: Final = 48 if FORM == "c" else 160
 """and of a ledger."""
-DEADLINE_BYTES: Final = 144
-"""A number, its share of a dict, and a pair in the heap."""
+DEADLINE_BYTES: Final = 96 if FORM == "c" else 144
+"""A number, its share of a dict, and an item of the expiry index."""
 _NUMBER_BYTES: Final = 32
 _SHARED_NUMBERS: Final = 257
 """Python has 0 to 256 anyway."""

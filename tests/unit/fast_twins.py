@@ -110,9 +110,10 @@ class Twins:
             assert quick.size == slow.size
             assert quick.ledger is None or len(quick.ledger) == quick.size
             assert quick.expiries == slow.expiries
+            in_order = sorted(slow.expiries, key=lambda key: (slow.expiries[key], key))  # noqa: B023 -- called at once
+            assert quick._by_deadline.due(1 << 63, 1 << 30) == slow._by_deadline.due(1 << 63, 1 << 30) == in_order
             if slow.size:
                 assert list(quick.items()) == list(slow.items())
-        assert self.quick.keyspace[0].expire_due(0) == self.slow.keyspace[0].expire_due(0)
 
     def play(self, rng: Random, rounds: int) -> None:
         """Random commands of all kinds while time goes by."""

@@ -118,7 +118,7 @@ def test_due_keys_leave_in_order_of_time_then_key_and_within_the_limit(keyspace:
     assert db.next_expiry_ms == 9000
 
 
-def test_a_later_deadline_wins_over_a_stale_one_in_the_heap(keyspace: Keyspace, db: Database) -> None:
+def test_a_later_deadline_wins_over_an_earlier_one(keyspace: Keyspace, db: Database) -> None:
     db.set(b"k", b"v")
     for at_ms in (1500, 5000):
         db.set_expiry(b"k", at_ms)
@@ -127,11 +127,11 @@ def test_a_later_deadline_wins_over_a_stale_one_in_the_heap(keyspace: Keyspace, 
     assert db.get(b"k") == b"v"
 
 
-def test_the_heap_does_not_grow_with_repeated_deadlines(db: Database) -> None:
+def test_the_expiry_index_does_not_grow_with_repeated_deadlines(db: Database) -> None:
     db.set(b"k", b"v")
     for at_ms in range(2000, 12000):
         db.set_expiry(b"k", at_ms)
-    assert len(db._heap) < 200
+    assert len(db._by_deadline) == 1
 
 
 def test_dirty_slots_are_reported_once(db: Database) -> None:

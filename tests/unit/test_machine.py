@@ -12,7 +12,8 @@ from raftkv.commands.registry import TABLE
 from raftkv.errors import CommandError, InvariantError, RaftKVError
 from raftkv.machine.answers import Apart
 from raftkv.machine.batch import DIGEST, OPEN, PLAIN, TICK, TXN, WATCH, Group, Run, Watched, encode_group, header
-from raftkv.machine.machine import EXPIRE_PER_ENTRY, StateMachine
+from raftkv.machine.expiry import KEYS_BEFORE_V4
+from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode, encode_commands, encode_many
 from raftkv.protocol.replies import NIL_ARRAY, OK
 from raftkv.store.digest import digest_of
@@ -210,7 +211,7 @@ def test_a_read_sees_a_key_expire_before_any_entry_says_so_and_writes_do_not():
 
 def test_keys_expire_at_the_same_entry_everywhere_a_bounded_number_each():
     first = Replica()
-    count = EXPIRE_PER_ENTRY + 30
+    count = KEYS_BEFORE_V4 + 30
     first.apply(plain(*([b"SET", b"%04d" % one, b"v", b"PX", b"%d" % (1 + one % 7)] for one in range(count))))
     second = first.moved()
     sizes = []

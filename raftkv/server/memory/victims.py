@@ -98,7 +98,7 @@ class Victims:
             if key not in doomed:
                 doomed.add(key)
                 taken.append(key)
-                freed += size + beside + (2 * DEADLINE_BYTES if key in expiries else 0)
+                freed += size + beside + (DEADLINE_BYTES if key in expiries else 0)
         if taken:
             self.keys.setdefault(number, []).extend(taken)
             self.freed = freed

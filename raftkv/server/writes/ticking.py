@@ -39,5 +39,9 @@ class Ticker:
             self._ticking = True
             self.tick(self._ticked)
 
-    def _ticked(self, _result: object, _error: RaftKVError | None) -> None:
+    def _ticked(self, _result: object, error: RaftKVError | None) -> None:
         self._ticking = False
+        due = self._machine.next_expiry_ms
+        # An entry removes a bounded number of keys. Only a backlog is worth another entry before the next step.
+        if error is None and due is not None and due <= self._machine.stamp_ms:
+            self.step()

@@ -1,0 +1,299 @@
+/* The keys of a database in order of (deadline, key); plain_expiry_index.py is the same in Python and documents it.
+ *
+ * A sorted array cut into blocks, so that no operation moves more than one block and the list of blocks. */
+#ifndef RAFTKV_EXPIRY_INDEX_H
+#define RAFTKV_EXPIRY_INDEX_H
+
+#include "ledger.h"
+
+enum { BLOCK_ITEMS = 128 };
+
+typedef struct {
+    long long at_ms;
+    PyObject *key;
+} Expiry;
+
+typedef struct {
+    Expiry *items; /* room for BLOCK_ITEMS; never empty */
+    Py_ssize_t count;
+    Expiry last; /* a borrowed copy, so that finding a block does not touch the others */
+} ExpiryBlock;
+
+typedef struct {
+    PyObject_HEAD
+    ExpiryBlock *blocks;
+    Py_ssize_t count, room, size; /* blocks in use, blocks allocated, items */
+} ExpiryIndex;
+
+/* ---------------------------------------------------------------- search */
+static inline int expiry_compare(const Expiry *a, const Expiry *b)
+{
+    Py_ssize_t a_size, b_size;
+    int order;
+    if (a->at_ms != b->at_ms)
+        return a->at_ms < b->at_ms ? -1 : 1;
+    a_size = PyBytes_GET_SIZE(a->key);
+    b_size = PyBytes_GET_SIZE(b->key);
+    order = memcmp(PyBytes_AS_STRING(a->key), PyBytes_AS_STRING(b->key), Py_MIN(a_size, b_size));
+    return order ? order : (a_size > b_size) - (a_size < b_size);
+}
+
+/* The block where `wanted` is or belongs, and its position there; true if it is present. There must be a block. */
+static int expiry_find(const ExpiryIndex *self, const Expiry *wanted, Py_ssize_t *number, Py_ssize_t *position)
+{
+    Py_ssize_t low = 0, high = self->count - 1;
+    const ExpiryBlock *block;
+    while (low < high) {
+        Py_ssize_t middle = (low + high) / 2;
+        if (expiry_compare(&self->blocks[middle].last, wanted) < 0)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    *number = low;
+    block = &self->blocks[low];
+    for (low = 0, high = block->count; low < high;) {
+        Py_ssize_t middle = (low + high) / 2;
+        int order = expiry_compare(&block->items[middle], wanted);
+        if (!order) {
+            *position = middle;
+            return 1;
+        }
+        if (order < 0)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    *position = low;
+    return 0;
+}
+
+/* ---------------------------------------------------------------- blocks */
+static inline void expiry_block_resize(ExpiryBlock *block, Py_ssize_t count)
+{
+    block->count = count;
+    block->last = block->items[count - 1];
+}
+
+/* Insert an empty block, which the caller must fill; false when there is no memory. */
+static int expiry_block_insert(ExpiryIndex *self, Py_ssize_t number)
+{
+    Expiry *items;
+    if (self->count == self->room) {
+        Py_ssize_t room = 2 * self->room + 1;
+        ExpiryBlock *blocks = PyMem_Realloc(self->blocks, room * sizeof(ExpiryBlock));
+        if (!blocks)
+            return 0;
+        self->blocks = blocks;
+        self->room = room;
+    }
+    if (!(items = PyMem_Malloc(BLOCK_ITEMS * sizeof(Expiry))))
+        return 0;
+    memmove(&self->blocks[number + 1], &self->blocks[number], (self->count++ - number) * sizeof(ExpiryBlock));
+    self->blocks[number] = (ExpiryBlock){.items = items};
+    return 1;
+}
+
+static void expiry_block_remove(ExpiryIndex *self, Py_ssize_t number)
+{
+    PyMem_Free(self->blocks[number].items);
+    memmove(&self->blocks[number], &self->blocks[number + 1], (--self->count - number) * sizeof(ExpiryBlock));
+}
+
+/* Join a block with the next one if together they fill at most half a block: memory stays proportional to the size. */
+static void expiry_block_merge(ExpiryIndex *self, Py_ssize_t number)
+{
+    ExpiryBlock *block;
+    if (number < 0 || number + 1 >= self->count)
+        return;
+    block = &self->blocks[number];
+    if (block[0].count + block[1].count > BLOCK_ITEMS / 2)
+        return;
+    memcpy(block->items + block->count, block[1].items, block[1].count * sizeof(Expiry));
+    expiry_block_resize(block, block[0].count + block[1].count);
+    expiry_block_remove(self, number + 1);
+}
+
+/* ---------------------------------------------------------------- change */
+/* False, with an exception set, when there is no memory. */
+static int expiry_add(ExpiryIndex *self, long long at_ms, PyObject *key)
+{
+    const Expiry item = {at_ms, key};
+    Py_ssize_t number = 0, position = 0;
+    ExpiryBlock *block;
+    if (self->count && expiry_find(self, &item, &number, &position))
+        return 1;
+    if (!self->count || self->blocks[number].count == BLOCK_ITEMS) {
+        if (!expiry_block_insert(self, self->count ? number + 1 : 0)) {
+            PyErr_NoMemory();
+            return 0;
+        }
+        if (self->count > 1) {
+            block = &self->blocks[number];
+            memcpy(block[1].items, block->items + BLOCK_ITEMS / 2, BLOCK_ITEMS / 2 * sizeof(Expiry));
+            expiry_block_resize(&block[0], BLOCK_ITEMS / 2);
+            expiry_block_resize(&block[1], BLOCK_ITEMS / 2);
+            if (position >= BLOCK_ITEMS / 2) {
+                number++;
+                position -= BLOCK_ITEMS / 2;
+            }
+        }
+    }
+    block = &self->blocks[number];
+    memmove(block->items + position + 1, block->items + position, (block->count - position) * sizeof(Expiry));
+    block->items[position] = item;
+    Py_INCREF(key);
+    expiry_block_resize(block, block->count + 1);
+    self->size++;
+    return 1;
+}
+
+static void expiry_remove_at(ExpiryIndex *self, Py_ssize_t number, Py_ssize_t position)
+{
+    ExpiryBlock *block = &self->blocks[number];
+    Py_DECREF(block->items[position].key);
+    self->size--;
+    if (block->count == 1) {
+        expiry_block_remove(self, number);
+    } else {
+        memmove(block->items + position, block->items + position + 1, (block->count - position - 1) * sizeof(Expiry));
+        expiry_block_resize(block, block->count - 1);
+        expiry_block_merge(self, number);
+    }
+    expiry_block_merge(self, number - 1);
+}
+
+static void expiry_discard(ExpiryIndex *self, long long at_ms, PyObject *key)
+{
+    Py_ssize_t number, position;
+    if (self->count && expiry_find(self, &(Expiry){at_ms, key}, &number, &position))
+        expiry_remove_at(self, number, position);
+}
+
+static void expiry_truncate(ExpiryIndex *self, Py_ssize_t size)
+{
+    while (self->count && self->size > size)
+        expiry_remove_at(self, self->count - 1, self->blocks[self->count - 1].count - 1);
+}
+
+/* ---------------------------------------------------------------- methods */
+static int expiry_arguments(PyObject *const *args, Py_ssize_t nargs, long long *at_ms)
+{
+    if (nargs != 2) {
+        PyErr_SetString(PyExc_TypeError, "a deadline and a key are needed");
+        return 0;
+    }
+    *at_ms = PyLong_AsLongLong(args[0]);
+    return !PyErr_Occurred() && is_string(args[1]);
+}
+
+static PyObject *ExpiryIndex_add(ExpiryIndex *self, PyObject *const *args, Py_ssize_t nargs)
+{
+    long long at_ms;
+    if (!expiry_arguments(args, nargs, &at_ms) || !expiry_add(self, at_ms, args[1]))
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+static PyObject *ExpiryIndex_discard(ExpiryIndex *self, PyObject *const *args, Py_ssize_t nargs)
+{
+    long long at_ms;
+    if (!expiry_arguments(args, nargs, &at_ms))
+        return NULL;
+    expiry_discard(self, at_ms, args[1]);
+    Py_RETURN_NONE;
+}
+
+static PyObject *ExpiryIndex_first_ms(ExpiryIndex *self, PyObject *Py_UNUSED(args))
+{
+    if (!self->count)
+        Py_RETURN_NONE;
+    return PyLong_FromLongLong(self->blocks[0].items[0].at_ms);
+}
+
+static PyObject *ExpiryIndex_due(ExpiryIndex *self, PyObject *args)
+{
+    PyObject *now, *keys;
+    Py_ssize_t limit;
+    long long now_ms;
+    int beyond;
+    if (!PyArg_ParseTuple(args, "O!n", &PyLong_Type, &now, &limit) || !(keys = PyList_New(0)))
+        return NULL;
+    now_ms = PyLong_AsLongLongAndOverflow(now, &beyond); /* the stamp of an entry is unsigned */
+    if (beyond)
+        now_ms = beyond > 0 ? LLONG_MAX : LLONG_MIN;
+    for (Py_ssize_t number = 0; number < self->count; number++) {
+        const ExpiryBlock *block = &self->blocks[number];
+        for (Py_ssize_t i = 0; i < block->count; i++) {
+            if (block->items[i].at_ms > now_ms || PyList_GET_SIZE(keys) >= limit)
+                return keys;
+            if (PyList_Append(keys, block->items[i].key)) {
+                Py_DECREF(keys);
+                return NULL;
+            }
+        }
+    }
+    return keys;
+}
+
+static PyObject *ExpiryIndex_key_at(ExpiryIndex *self, PyObject *given)
+{
+    double share = PyFloat_AsDouble(given), place;
+    const ExpiryBlock *block;
+    Py_ssize_t number;
+    if (PyErr_Occurred())
+        return NULL;
+    if (!self->count || !(share >= 0 && share < 1)) {
+        PyErr_SetString(PyExc_IndexError, "the index has no such position");
+        return NULL;
+    }
+    place = share * (double)self->count;
+    number = Py_MIN((Py_ssize_t)place, self->count - 1);
+    block = &self->blocks[number];
+    place = (place - (double)number) * (double)block->count;
+    return Py_NewRef(block->items[Py_MIN((Py_ssize_t)place, block->count - 1)].key);
+}
+
+static PyObject *ExpiryIndex_truncate(ExpiryIndex *self, PyObject *given)
+{
+    Py_ssize_t size = PyLong_AsSsize_t(given);
+    if (PyErr_Occurred())
+        return NULL;
+    expiry_truncate(self, size);
+    Py_RETURN_NONE;
+}
+
+static Py_ssize_t ExpiryIndex_length(ExpiryIndex *self) { return self->size; }
+
+static void ExpiryIndex_dealloc(ExpiryIndex *self)
+{
+    expiry_truncate(self, 0);
+    PyMem_Free(self->blocks);
+    Py_TYPE(self)->tp_free(self);
+}
+
+#define EXPIRY_METHOD(name, flags) {#name, (PyCFunction)(void (*)(void))ExpiryIndex_##name, flags, NULL}
+
+static PyMethodDef EXPIRY_METHODS[] = {
+    EXPIRY_METHOD(add, METH_FASTCALL),
+    EXPIRY_METHOD(discard, METH_FASTCALL),
+    EXPIRY_METHOD(first_ms, METH_NOARGS),
+    EXPIRY_METHOD(due, METH_VARARGS),
+    EXPIRY_METHOD(key_at, METH_O),
+    EXPIRY_METHOD(truncate, METH_O),
+    {NULL, NULL, 0, NULL},
+};
+
+static PySequenceMethods EXPIRY_LENGTH = {.sq_length = (lenfunc)ExpiryIndex_length};
+
+static PyTypeObject ExpiryIndexType = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftkv.fast.ExpiryIndex",
+    .tp_basicsize = sizeof(ExpiryIndex),
+    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_new = PyType_GenericNew,
+    .tp_dealloc = (destructor)ExpiryIndex_dealloc,
+    .tp_methods = EXPIRY_METHODS,
+    .tp_as_sequence = &EXPIRY_LENGTH,
+};
+
+#endif

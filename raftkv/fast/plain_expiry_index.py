@@ -1,0 +1,82 @@
+"""The keys of a database in order of (deadline, key), in Python.
+
+The index is exact: a deadline that is changed or removed leaves at once. A heap would keep such items until they are
+due or the heap is rebuilt, and either can take seconds. That work could not be spread over log entries, because
+replicas differ in their stale items: a snapshot has none.
+
+Items stand in sorted blocks. Where the blocks are cut depends on the past, and only :meth:`ExpiryIndex.key_at` shows it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from itertools import chain, islice, takewhile
+from typing import Final
+
+BLOCK_ITEMS: Final = 128
+
+
+class ExpiryIndex:
+    """A sorted set of (deadline in milliseconds, key)."""
+
+    def __init__(self) -> None:
+        self._blocks: list[list[tuple[int, bytes]]] = []
+        self._bounds: list[tuple[int, bytes]] = []
+        """One between each two blocks: no item before it is greater, and all items after it are."""
+        self._size = 0
+
+    def __len__(self) -> int:
+        return self._size
+
+    def add(self, at_ms: int, key: bytes, /) -> None:
+        """Insert an item unless it is present."""
+        if not self._blocks:
+            self._blocks.append([])
+        item = at_ms, key
+        number = bisect_left(self._bounds, item)
+        block = self._blocks[number]
+        position = bisect_left(block, item)
+        if position < len(block) and block[position] == item:
+            return
+        block.insert(position, item)
+        self._size += 1
+        if len(block) > BLOCK_ITEMS:
+            self._blocks.insert(number + 1, block[BLOCK_ITEMS // 2 :])
+            del block[BLOCK_ITEMS // 2 :]
+            self._bounds.insert(number, block[-1])
+
+    def discard(self, at_ms: int, key: bytes, /) -> None:
+        """Remove an item if it is present."""
+        if not self._blocks:
+            return
+        item = at_ms, key
+        number = bisect_left(self._bounds, item)
+        block = self._blocks[number]
+        position = bisect_left(block, item)
+        if position < len(block) and block[position] == item:
+            del block[position]
+            self._size -= 1
+            if not block:
+                del self._blocks[number]
+                if self._bounds:
+                    del self._bounds[max(number - 1, 0)]
+
+    def first_ms(self) -> int | None:
+        """The earliest deadline; None if the index is empty."""
+        return self._blocks[0][0][0] if self._blocks else None
+
+    def due(self, now_ms: int, limit: int, /) -> list[bytes]:
+        """The first keys whose deadline is not after ``now_ms``, at most ``limit``. They stay in the index."""
+        items = islice(chain.from_iterable(self._blocks), limit)
+        return [key for _, key in takewhile(lambda item: item[0] <= now_ms, items)]
+
+    def key_at(self, share: float, /) -> bytes:
+        """The key at roughly that share (0 <= share < 1) of the order, for sampling. Raises IndexError if empty."""
+        number, rest = divmod(share * len(self._blocks), 1)
+        block = self._blocks[int(number)]
+        return block[int(rest * len(block))][1]
+
+    def truncate(self, size: int, /) -> None:
+        """Remove the last items until at most ``size`` are left."""
+        while self._blocks and self._size > size:
+            self.discard(*self._blocks[-1][-1])

@@ -1,0 +1,72 @@
+"""Removal of expired keys while entries are applied.
+
+An expired key is invisible at once. When it is removed still shows in ``DBSIZE``, ``RANDOMKEY``, ``WATCH`` and digests,
+so the rules and numbers here are part of what a log entry means: changing them takes a new cluster version.
+
+From version 4 on, an entry removes keys twice:
+
+* before its commands, a bounded amount, so that mass expiry delays no request for long. The leader proposes entries back
+  to back while a backlog remains (:mod:`raftkv.server.writes.ticking`);
+* after its commands, as many keys as they have added deadlines. So the number of keys with a deadline cannot grow while
+  there is a backlog, whatever the write rate and however the keys were written.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.sizes import freeing_work
+from raftkv.versions import V4
+
+KEYS_BEFORE_V4: Final = 200
+"""Keys that an older entry removes from each database."""
+WORK_PER_ENTRY: Final = 512
+"""Shared by all databases. Removing a small key is one unit of work."""
+
+
+class Expiry:
+    """Removes the expired keys of one entry: call :meth:`before` its commands, and :meth:`after` them if
+    :attr:`has_backlog`. Both return how many keys they removed.
+    """
+
+    def __init__(self) -> None:
+        self.has_backlog = False
+        self._deadlines = 0
+        """How many keys had a deadline before the commands."""
+
+    def before(self, keyspace: Keyspace, version: int) -> int:
+        """Remove a bounded number of due keys."""
+        self.has_backlog = False
+        due = keyspace.overdue()
+        if not due:
+            return 0
+        if version < V4:
+            return sum(database.expire_due(KEYS_BEFORE_V4) for database in due)
+        work = WORK_PER_ENTRY // len(due)
+        removed = sum(database.delete_all(_affordable(database, work)) for database in due)
+        if keyspace.overdue():
+            self.has_backlog, self._deadlines = True, _deadlines(keyspace)
+        return removed
+
+    def after(self, keyspace: Keyspace) -> int:
+        """Remove one due key for each deadline that the commands have added."""
+        added, removed = _deadlines(keyspace) - self._deadlines, 0
+        for database in keyspace.overdue():
+            if removed < added:
+                removed += database.expire_due(added - removed)
+        return removed
+
+
+def _deadlines(keyspace: Keyspace) -> int:
+    return sum(database.expires_count for database in keyspace.databases)
+
+
+def _affordable(database: Database, work: int) -> list[bytes]:
+    """The first due keys that can be freed with this much work, and at least one."""
+    keys = database.due_keys(work)
+    for count, value in enumerate(map(database.raw, keys), 1):
+        work -= freeing_work(value)
+        if work <= 0:
+            return keys[:count]
+    return keys

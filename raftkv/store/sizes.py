@@ -1,0 +1,57 @@
+"""Sizes of values that are the same on every replica, computed from lengths.
+
+Log entries depend on these numbers (:mod:`raftkv.machine.expiry`, :mod:`raftkv.machine.growth`), so changing one takes a
+new cluster version. What a value really takes in this process is in :mod:`raftkv.store.weights`.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftkv.documents.document import Document
+from raftkv.store.kinds import kind_of
+from raftkv.store.stream import Stream
+
+KEY_BYTES: Final = 160
+"""What a key takes beside its name and the contents of its value."""
+ELEMENTS_PER_UNIT: Final = 32
+_BYTES_PER_UNIT: Final = {bytes: 16 * 1024, Document: 2048}
+"""For the types whose length is in bytes."""
+_ELEMENT_BYTES: Final = {"list": 48, "hash": 120, "set": 120, "zset": 136}
+_PENDING_BYTES: Final = 200
+
+
+def freeing_work(value: Any) -> int:
+    """How long it takes to remove a key with this value, in units of one small key."""
+    return 1 + len(value) // _BYTES_PER_UNIT.get(type(value), ELEMENTS_PER_UNIT)
+
+
+def is_container(value: Any) -> bool:
+    """Whether ``value`` has an :func:`element_bytes`."""
+    return value is not None and type(value) is not bytes and type(value) is not Document
+
+
+def direct_bytes(key: bytes, value: Any) -> int:
+    """The part of a key's size that is known without visiting elements; 0 for a missing key."""
+    if value is None:
+        return 0
+    size = KEY_BYTES + len(key)
+    if isinstance(value, Stream):
+        return size + _PENDING_BYTES * sum(map(len, value.groups.values()))
+    return size if is_container(value) else size + len(value)
+
+
+def element_bytes(value: Any) -> int:
+    """The rest of a key's size. Takes time in proportion to the number of elements."""
+    if not is_container(value):
+        return 0
+    kind = kind_of(value).name
+    if kind == "stream":
+        return int(value.memory())
+    size = _ELEMENT_BYTES[kind] * len(value) + sum(map(len, value.scores if kind == "zset" else value))
+    return size + sum(map(len, value.values())) if kind == "hash" else size
+
+
+def total_bytes(key: bytes, value: Any) -> int:
+    """The size of a key with its value."""
+    return direct_bytes(key, value) + element_bytes(value)

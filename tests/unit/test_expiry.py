@@ -1,0 +1,160 @@
+"""Expired keys are removed as fast as they are written, a bounded amount at a time. Work is counted, never timed."""
+
+from __future__ import annotations
+
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv import fast
+from raftkv.errors import NoLeaderError
+from raftkv.fast import plain_expiry_index
+from raftkv.machine.batch import PLAIN, Group, encode_group, header
+from raftkv.machine.events import Events
+from raftkv.machine.expiry import WORK_PER_ENTRY
+from raftkv.machine.machine import StateMachine
+from raftkv.protocol.encoder import encode_commands
+from raftkv.server.writes import Ticker
+from raftkv.store.sizes import ELEMENTS_PER_UNIT
+from raftkv.versions import V3, V4
+
+START_MS = 1_700_000_000_000
+INDEXES = pytest.mark.parametrize("make", [fast.ExpiryIndex, plain_expiry_index.ExpiryIndex], ids=["fast", "plain"])
+
+
+def apply(machine, at_ms, commands=(), *, version=V4, database=0):
+    words = [one.encode().split() if isinstance(one, str) else one for one in commands]
+    group = encode_group(Group(PLAIN, database, len(words), encode_commands(words)))
+    return machine.apply(machine.index + 1, header(START_MS + at_ms, version) + group)[0]
+
+
+def expiring(count, prefix="key", life_ms=10):
+    return [f"SET {prefix}{n} v PX {life_ms}" for n in range(count)]
+
+
+# ------------------------------------------------------------------ the index
+@INDEXES
+@pytest.mark.parametrize("deadlines", [1, 40, 100_000])
+def test_the_index_is_a_sorted_set(make, deadlines):
+    rng, index, model = Random(deadlines), make(), {}
+    for step in range(9000):
+        key = b"%x" % rng.randrange(2000) + b"\0\xff"[: rng.randrange(3)]
+        index.discard(model.pop(key, 7), key)
+        if rng.random() < (0.9 if step < 4000 else 0.05):
+            model[key] = 1 + rng.randrange(deadlines)
+            index.add(model[key], key)
+            index.add(model[key], key)
+        if step % 300 == 0 and model:
+            ordered, now_ms = sorted((at_ms, key) for key, at_ms in model.items()), rng.randrange(deadlines + 1)
+            assert (len(index), index.first_ms()) == (len(model), ordered[0][0])
+            assert index.due(1 << 64, 1 << 20) == [key for _, key in ordered]
+            assert index.due(now_ms, 150) == [key for at_ms, key in ordered if at_ms <= now_ms][:150]
+    first = index.due(1 << 64, 3)
+    index.truncate(3)
+    assert index.due(1 << 64, 9) == first
+    index.truncate(0)
+    assert (len(index), index.first_ms(), index.due(1 << 64, 9)) == (0, None, [])
+
+
+@INDEXES
+def test_any_key_of_the_index_can_be_drawn(make):
+    index, keys = make(), {b"%d" % n for n in range(500)}
+    with pytest.raises(IndexError):
+        index.key_at(0.5)
+    for key in keys:
+        index.add(int(key), key)
+    assert {index.key_at(n / 2000) for n in range(2000)} == keys
+
+
+@pytest.mark.parametrize("answers_all", [True, False], ids=["python", "fast"])
+@pytest.mark.parametrize("change", ["PEXPIRE {} 9000", "SET {} v PX 9000", "SET {} v", "PERSIST {}", "DEL {}"])
+def test_a_deadline_that_was_changed_leaves_no_work_behind(answers_all, change):
+    machine = StateMachine(answers_all=answers_all)
+    apply(machine, 0, [*expiring(40), "SET last v PX 9000"])
+    apply(machine, 0, [change.format(f"key{n}") for n in range(40)])
+    assert machine.next_expiry_ms == START_MS + 9000
+
+
+# ------------------------------------------------------------------ keeping up
+SCRIPT = b"for n = 1, 1500 do redis.call('SET', ARGV[1] .. n, 'v', 'PX', 10) end"
+WRITERS = {
+    "pipeline": lambda turn: expiring(1500, f"{turn}:"),
+    "script": lambda turn: [[b"EVAL", SCRIPT, b"0", b"%d:" % turn]],
+    "hashes": lambda turn: [one for n in range(1500) for one in (f"HSET {turn}:{n} f v", f"PEXPIRE {turn}:{n} 10")],
+}
+
+
+@pytest.mark.parametrize("writer", WRITERS)
+def test_expiry_keeps_up_without_any_tick(writer):
+    machine = StateMachine(answers_all=False)
+    for turn in range(6):
+        apply(machine, 10 * turn, WRITERS[writer](turn), database=turn % 2)
+        assert sum(one.size for one in machine.keyspace.databases) == 1500
+
+
+@pytest.mark.parametrize("databases", [1, 4])
+def test_an_entry_removes_a_bounded_number_of_keys_in_all_databases(databases):
+    machine, count = StateMachine(answers_all=False), 3 * WORK_PER_ENTRY // databases
+    for number in range(databases):
+        apply(machine, 0, expiring(count), database=number)
+    for entries in (1, 2, 3):
+        apply(machine, 10)
+        assert machine.expired_keys == entries * WORK_PER_ENTRY
+    assert machine.next_expiry_ms is None
+
+
+def test_large_values_are_freed_a_few_at_a_time():
+    machine, elements = StateMachine(), " x" * (WORK_PER_ENTRY * ELEMENTS_PER_UNIT // 2)
+    apply(machine, 0, [f"RPUSH list{elements}", "PEXPIRE list 10", *(f"COPY list copy{n}" for n in range(5))])
+    assert [apply(machine, 10, ["DBSIZE"]) for _ in range(3)] == [[4], [2], [0]]
+
+
+def test_older_entries_remove_what_they_did_when_they_were_written():
+    machine = StateMachine()
+    for number in (0, 1):
+        apply(machine, 0, expiring(700), version=V3, database=number)
+    assert apply(machine, 10, [*expiring(300, "new"), "DBSIZE"], version=V3)[-1] == 800
+    assert [machine.keyspace[number].size for number in (0, 1)] == [800, 500]
+
+
+def test_replicas_with_different_pasts_remove_the_same_keys_and_report_each_once():
+    rng, heard = Random(1), []
+    machines = [StateMachine(), StateMachine(answers_all=False), StateMachine()]
+    machines[0].observe(Events(lambda: machines[0].keyspace, lambda *event: heard.append(event)), wanted=True)
+    forms = ("SET {} v PX {}", "SET {} v PX {}", "PEXPIRE {} {}", "SET {} {} KEEPTTL", "DEL {} {}")
+    for turn in range(8):
+        commands = [rng.choice(forms).format(rng.randrange(9000), rng.choice((5, 5, 25))) for _ in range(3000)]
+        machines[2].load(list(machines[1].dump()))
+        for machine in machines:
+            apply(machine, 10 * turn, commands)
+        assert len({machine.digest() for machine in machines}) == 1
+    assert sum(event == b"expired" for _, event, _, _ in heard) == machines[0].expired_keys > 8 * WORK_PER_ENTRY
+
+
+# ------------------------------------------------------------------ ticks
+def leader(machine, tickets):
+    return Ticker(SimpleNamespace(is_leader=True), machine, SimpleNamespace(wall_ms=lambda: 1 << 60), tickets.append)
+
+
+def test_the_leader_ticks_back_to_back_only_while_there_is_a_backlog():
+    machine, tickets, ticks = StateMachine(answers_all=False), [], 0
+    apply(machine, 0, [*expiring(4 * WORK_PER_ENTRY), "SET later v PX 11"])
+    leader(machine, tickets).step()
+    while tickets:
+        ticks += 1
+        apply(machine, 10)
+        tickets.pop().answer([machine.index])
+    assert (ticks, machine.keyspace[0].size) == (4, 1)
+
+
+def test_a_tick_that_fails_is_repeated_at_the_next_step():
+    machine, tickets = StateMachine(answers_all=False), []
+    apply(machine, 0, expiring(2 * WORK_PER_ENTRY))
+    apply(machine, 10)
+    ticker = leader(machine, tickets)
+    ticker.step()
+    tickets.pop().fail(NoLeaderError("no leader"))
+    assert not tickets
+    ticker.step()
+    assert len(tickets) == 1
