@@ -110,7 +110,7 @@ class Twins:
             assert quick.size == slow.size
             assert quick.ledger is None or len(quick.ledger) == quick.size
             assert quick.expiries == slow.expiries
-            in_order = sorted(slow.expiries, key=lambda key: (slow.expiries[key], key))  # noqa: B023 -- called at once
+            in_order = sorted(slow.expiries, key=lambda key: (slow.expiries[key], key))
             assert quick._by_deadline.due(1 << 63, 1 << 30) == slow._by_deadline.due(1 << 63, 1 << 30) == in_order
             if slow.size:
                 assert list(quick.items()) == list(slow.items())
