@@ -4,11 +4,13 @@
 * ``definite``: True when the operation certainly did not happen, so that it is safe to retry and a
   history checker records it as *fail*. False is an answer of its own: *unknown*;
 * ``deterministic``: True when every replica that applies the same entry raises the same error. Such an
-  error is a reply; any other exception inside apply stops the node, because skipping the entry would
-  let its state diverge.
+  error is a reply; any other exception inside apply pauses the replica, because skipping the entry would
+  let its state diverge (:mod:`raftkv.consensus.apply_recovery`).
 """
 
 from __future__ import annotations
+
+from typing import Final, NamedTuple
 
 
 class RaftKVError(Exception):
@@ -55,6 +57,13 @@ class OutOfMemoryError(CommandError):
         super().__init__("command not allowed when used memory > 'maxmemory'.")
 
 
+class AbortedError(CommandError):
+    """The cluster skipped a command, because it or one like it could not be applied."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"internal error: {reason}")
+
+
 class ProtocolError(RaftKVError):
     """The client's fault: bytes that are not RESP, or that declare more than a limit allows.
 
@@ -84,7 +93,7 @@ class BusyError(RaftKVError):
 
 
 class NodeStoppedError(RaftKVError):
-    """This node stopped serving (failed disk, diverged state, a bug in apply) and says why."""
+    """This node stopped serving (a failed disk, a log that it cannot read) and says why."""
 
     code = "MISCONF"
 
@@ -128,3 +137,36 @@ class InvariantError(RaftKVError):
 
     code = "MISCONF"
     definite = False
+
+
+class Position(NamedTuple):
+    """A place in a log entry: a group and a command within it, both counted from zero."""
+
+    group: int
+    command: int
+
+    def __str__(self) -> str:
+        if self == HOUSEKEEPING:
+            return "expiry"
+        return f"group {self.group}" + ("" if self.command == WHOLE_GROUP else f", command {self.command}")
+
+
+WHOLE_GROUP: Final = -1
+"""As a command: the group as a whole."""
+HOUSEKEEPING: Final = Position(-1, WHOLE_GROUP)
+"""What every entry does apart from its groups, such as expiring keys."""
+
+
+class ApplyFailedError(RaftKVError):
+    """Applying entry ``index`` raised ``__cause__`` and may have left the state half changed.
+
+    ``position`` is None when the failing command is not known.
+    """
+
+    def __init__(self, index: int, position: Position | None, cause: Exception) -> None:
+        where = "" if position is None else f" at {position}"
+        super().__init__(f"internal error: entry {index} cannot be applied: {type(cause).__name__}{where}")
+        self.index = index
+        self.position = position
+        self.may_be_local = isinstance(cause, MemoryError | OSError)
+        """Other replicas, or a second attempt, may well succeed."""

@@ -95,6 +95,12 @@ class ReplicationStatus:
     """Why this replica stopped; empty while it works."""
     synced_index: int = 0
     """Up to here a sync has covered the log, whatever ``fsync`` says."""
+    apply_paused: str = ""
+    """Why this replica applies no entries and serves no reads at the moment; empty while it does."""
+    failed_index: int = 0
+    """The entry that could not be applied, while that is the reason."""
+    waiting_for: tuple[str, ...] = ()
+    """The members that keep the cluster from aborting that entry by itself."""
     saving_s: float = -1.0
     """For how long a snapshot has been being written; -1: none is."""
     leader_changes: int = 0
@@ -231,6 +237,10 @@ class Replicator(Protocol):
 
     def change_membership(self, change: MembershipChange, done: Applied) -> None:
         """Add, remove or promote a member; ``done`` gets the new configuration once it is committed, or why not."""
+        ...
+
+    def abort_entry(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
+        """On the leader: abort the failed entry ``index`` without waiting for all voters."""
         ...
 
     def take_snapshot(self, done: Callable[[int, RaftKVError | None], None]) -> None:

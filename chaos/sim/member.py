@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Any, Final, Protocol, cast
+from typing import Any, ClassVar, Final, Protocol, cast
 
 from chaos.disk import Disk, Killed, PowerCut
 from chaos.sim.checks import Checks, Violation
@@ -20,6 +20,7 @@ from chaos.sim.home import Home
 from chaos.sim.network import Link, Network, Station
 from chaos.sim.node import Done
 from chaos.sim.profiles import Profile
+from chaos.sim.progress import ProgressFile
 from chaos.sim.scheduler import Scheduler
 from chaos.sim.serving import Serving
 from chaos.sim.timed import DelayedWriter, TimedLog
@@ -84,15 +85,17 @@ class SimReplica(Replica):
 
     member: Member
 
-    def _apply(self, index: int, entry: bytes) -> None:
+    def _apply(self, index: int, entry: bytes) -> bool:
         self.member.world.checks.applied(self.member, index, entry)
         self.member.toil(entry)
-        super()._apply(index, entry)
+        return super()._apply(index, entry)
 
 
 class Member:
     """One node over all its lives."""
 
+    running: ClassVar[Member]
+    """The node whose code is being run."""
     registers = True
     """Whether it has a disk of its own and says which, and where it is."""
 
@@ -112,6 +115,7 @@ class Member:
         """It came back with an empty disk under its old id: it must stop."""
         self.rng = Random(f"{world.label}/{node_id}")  # noqa: S311 -- seeded on purpose
         self.disk = self._new_disk(f"{world.label}/{node_id}/disk")
+        self.progress = ProgressFile()
         self.up = False
         self.incarnation = 0
         self.busy_until = self._charged_s = 0.0
@@ -164,6 +168,7 @@ class Member:
         self.generation += 1
         self.joins = joins
         self.wiped = self.rotten = False
+        self.progress = ProgressFile()
         self.disk = self._new_disk(f"{self.world.label}/{self.key}/disk")
 
     @staticmethod
@@ -275,6 +280,7 @@ class Member:
             ),
             snapshot_file=ANY_FILE,
             aside=self.aside,
+            progress=self.progress.open(),
         )
         self.replica.membership.on_stranger = self._on_stranger
         known = self.replica.membership.latest.ids
@@ -325,6 +331,7 @@ class Member:
         self.incarnation += 1
         if power:
             self.disk.power_cut()
+            self.progress.power_cut()
         else:
             self.disk.kill()
         self.world.network.process_ended(self.id)
@@ -415,6 +422,7 @@ class Member:
         """Run the node's code, as this node: its clock, its generator, its power."""
         ENGINE_GLOBALS.monotonicTime = self.monotonic
         ENGINE_GLOBALS.random = self.rng
+        Member.running = self
         try:
             work(*args)
         except PowerCut:

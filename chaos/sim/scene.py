@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from random import Random
 
 from chaos.sim.checks import Checks
@@ -45,6 +46,8 @@ class Scene:
         for node_id in everybody:
             self.members[node_id] = self.make_member(node_id)
         self.operator = Operator(self, reserve)
+        self.final_checks: list[Callable[[Member], None]] = []
+        """Added by faults; each gets the leader once the group has settled, and raises Violation."""
         self.notes: list[str] = []
         self.guards: Counter[str] = Counter()
         self.hushed_until = 0.0

@@ -14,6 +14,7 @@ from typing import Any, Final
 from unittest import mock
 
 from chaos.sim import coverage
+from chaos.sim.apply_failures import buggy_command
 from chaos.sim.channels import Channels
 from chaos.sim.checks import Violation
 from chaos.sim.clients import Client
@@ -213,6 +214,8 @@ class World(Scene):
             judge(self.history, leader)
             self.jobs.judge(leader)
             self.channels.judge()
+            for check in self.final_checks:
+                check(leader)
 
     def _settled(self) -> bool:
         leader = self.leader()
@@ -231,7 +234,7 @@ class World(Scene):
             return f"{member.id} down"
         core = member.replica.core
         role = "leader" if core.is_leader else "follower"
-        return f"{member.id} {role} t{core.term} applied {core.applied} of {member.log.last_index} {core.halted}"
+        return f"{member.id} {role} t{core.term} applied {core.applied} of {member.log.last_index} {core.halted or core.apply_paused}"
 
     # -- the end
     def result(self, violation: str, lines: int) -> Result:
@@ -279,6 +282,7 @@ def pinned(chunk_bytes: int = CHUNK_BYTES, log_slice: int = LOG_SLICES[0]) -> It
             (snapshot_receiver, "SLICE_BYTES", SLICE_BYTES),
         ):
             stack.enter_context(mock.patch.object(owner, name, value))
+        stack.enter_context(buggy_command())
         yield
 
 

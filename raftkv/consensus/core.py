@@ -63,8 +63,9 @@ class Core:
     """Ids that the directory had before what it held was damaged."""
     halted: str = ""
     apply_paused: str = ""
-    """Why the state machine must not be applied to, read or snapshotted; empty while it can be. The replica keeps
-    replicating and voting meanwhile."""
+    """Why no entry is applied; empty while entries are. The replica keeps replicating and voting meanwhile."""
+    state_invalid: bool = False
+    """The state is half changed or known to be wrong, so it must not be read or snapshotted. Apply is paused, too."""
     changed: bool = True
     """Something changed that the next tick has to act on with all it does."""
     may_commit: bool = False

@@ -23,9 +23,6 @@ if TYPE_CHECKING:
 
 logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)  # what it says of value, the guards say with context
 
-REGULAR: Final = 0
-"""First byte of an entry that the state machine applies; the engine's no-op is 1."""
-
 NEVER_S: Final = 1e9
 """The engine's own election timer must never fire: the election guard decides."""
 
@@ -96,7 +93,10 @@ class _Nodes(dict[str, Node]):
 
 
 class Engine(SyncObj):
-    """One member's Raft state. ``apply`` gets (index, entry bytes); ``send_entries`` is asked on every tick."""
+    """One member's Raft state. ``send_entries`` is called on every tick.
+
+    ``apply`` gets (index, entry bytes) and returns False if it has paused instead of applying the entry.
+    """
 
     def __init__(
         self,
@@ -105,7 +105,7 @@ class Engine(SyncObj):
         conf: SyncObjConf,
         journal: JournalAdapter,
         transport: EngineTransport,
-        apply: Callable[[int, bytes], None],
+        apply: Callable[[int, bytes], bool],
         send_entries: Callable[[], None],
     ) -> None:
         self._apply_entry = apply
@@ -219,8 +219,11 @@ class Engine(SyncObj):
         if commit > applied and self.may_apply():
             self.applying = (self.raftCurrentTerm, commit)
             for payload, index, _ in self._journal.following(applied, commit - applied):
-                self._apply_entry(index, payload)
+                if not self._apply_entry(index, payload):
+                    return
                 self._SyncObj__raftLastApplied = index
+                if not self.may_apply():
+                    return
 
     def role(self) -> Role:
         """leader, follower or candidate."""

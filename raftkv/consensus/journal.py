@@ -12,11 +12,10 @@ nothing committed is cut. A breach is a bug or a damaged file; the node stops an
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol, overload
+from typing import Any, Final, Protocol, overload
 
 from pysyncobj.journal import Journal
 
-from raftkv.consensus.configuration import CONFIGURATION
 from raftkv.consensus.messages import Entry
 from raftkv.errors import InvariantError
 
@@ -26,6 +25,8 @@ SLICE_BYTES_MAX = 128 * 1024
 that has much to apply still acknowledges what arrives meanwhile."""
 
 NOTHING_KEPT = 1 << 62
+REGULAR: Final = 0
+"""First byte of an entry that the state machine applies; the engine's no-op is 1."""
 
 
 class HardState(Protocol):
@@ -98,8 +99,8 @@ class JournalAdapter(Journal):
         """Entries from here on stay when the engine compacts (:mod:`raftkv.consensus.compaction`)."""
         self._first: Entry = (b"", -1, -1)
         self._commit_at_start = max(snapshot_index, 1)
-        self.on_configuration: Callable[[int, bytes], None] = _ignore
-        """Told of every entry that holds a configuration, when it gets into the log."""
+        self.on_control_entry: Callable[[int, bytes], None] = _ignore
+        """Called for each entry that is not for the state machine, such as a configuration, when it is appended."""
         self.on_truncated: Callable[[int], None] = _ignore
         """Told from which entry on the log was cut."""
         self.committed: Callable[[], int] = lambda: 0
@@ -149,8 +150,8 @@ class JournalAdapter(Journal):
         if not log.last_index:
             self.view_first = idx
         log.append(idx, term, command)
-        if command[0] == CONFIGURATION:
-            self.on_configuration(idx, command)
+        if command[0] != REGULAR:
+            self.on_control_entry(idx, command)
 
     def clear(self) -> None:
         self._first = (b"", -1, -1)

@@ -206,6 +206,24 @@ class RepairReply:
 
 
 @dataclass(frozen=True, slots=True)
+class ApplyStatus:
+    """From a member whose apply is paused to all others, and their answer (:mod:`raftkv.consensus.apply_recovery`)."""
+
+    applied: int
+    paused: bool
+    valid: bool
+    """The sender's state is right as of ``applied``, so it can repair others."""
+    failed_entry: int
+    """The entry that the sender has given up on, or 0. The remaining fields describe that failure."""
+    aborts: int
+    """How many abort records for the entry the sender honoured in its last attempt."""
+    group: int
+    command: int
+    applied_before: bool
+    """The sender applied the entry successfully in the past, so it may have been acknowledged."""
+
+
+@dataclass(frozen=True, slots=True)
 class Application:
     """Bytes of a layer above (forwarded commands and their replies)."""
 
@@ -218,7 +236,7 @@ class Application:
 Message: TypeAlias = (
     AppendEntries | Heartbeat | AppendReply | RequestVote | Vote | PreVote | PreVoteGranted | TermNotice | TimeoutNow
     | ReadProbe | ReadProbeAck | ReadIndexRequest | ReadIndexReply | SnapshotChunk | SnapshotAck | Application
-    | RepairRequest | RepairReply
+    | RepairRequest | RepairReply | ApplyStatus
 )  # fmt: skip
 
 _LENGTH: Final = struct.Struct("!I")
@@ -253,6 +271,11 @@ _FIXED: Final[dict[int, tuple[Callable[..., Message], struct.Struct, tuple[str, 
     ),
     23: (RepairRequest, struct.Struct("!Q"), ("index",)),
     24: (RepairReply, struct.Struct("!?"), ("accepted",)),
+    40: (
+        ApplyStatus,
+        struct.Struct("!Q??QIii?"),
+        ("applied", "paused", "valid", "failed_entry", "aborts", "group", "command", "applied_before"),
+    ),
 }
 
 

@@ -9,6 +9,7 @@ from random import Random, SystemRandom
 from threading import Event, Thread
 from typing import Final, Protocol
 
+from persistence.apply_progress import ApplyProgress
 from raftkv.clock import Clock
 from raftkv.consensus.aside import on_a_thread
 from raftkv.consensus.compaction import Compaction
@@ -18,7 +19,8 @@ from raftkv.consensus.journal import WriteAheadLog
 from raftkv.consensus.links import Introduction, Links, PeerInfo
 from raftkv.consensus.messages import Application, Message
 from raftkv.consensus.outcomes import Cause
-from raftkv.consensus.replica import Machine, Replica
+from raftkv.consensus.rebuild import Machine
+from raftkv.consensus.replica import Replica
 from raftkv.consensus.snapshot_sender import Info
 from raftkv.consensus.snapshots import Store, Writer
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
@@ -80,6 +82,7 @@ class RaftNode:
         compaction: Compaction,
         snapshot_file: str,
         report: Report,
+        progress: ApplyProgress | None = None,
     ) -> None:
         """``first`` is the configuration that the cluster began with, ``known`` where members may be found besides the
         addresses in the configuration (id to host:port), ``loaded`` is the snapshot
@@ -113,6 +116,7 @@ class RaftNode:
             compaction=compaction,
             snapshot_file=snapshot_file,
             aside=on_a_thread,
+            progress=progress,
         )
         self._connect()
         self.on_leader_change: list[Callable[[str], None]] = []
@@ -148,6 +152,7 @@ class RaftNode:
         self.replica.on_reads = self._schedule_reads
         self.replica.snapshots.on_written = self._on_snapshot
         self.replica.snapshots.receiver.on_end = self._on_received
+        self.replica.apply_recovery.on_event = lambda event, index: self._report.warning(event, index=index)
         self.replica.state_repair.on_repaired.append(self._on_repaired)
 
     # ------------------------------------------------------------ life
@@ -186,6 +191,7 @@ class RaftNode:
             if timer is not None:
                 timer.cancel()
         await self.links.stop()
+        self.replica.apply_recovery.close()
         self._log.close()
 
     # ------------------------------------------------------------ events
@@ -455,6 +461,9 @@ class RaftNode:
             snapshot_index=replica.snapshots.index,
             pending=replica.pending,
             halted=core.halted,
+            apply_paused=core.apply_paused,
+            failed_index=replica.apply_recovery.paused_at,
+            waiting_for=tuple(replica.apply_recovery.waiting_for),
             leader_changes=replica.leader_changes,
             voter=core.votes,
             is_member=own is not None and core.is_own(own.disk),
@@ -512,6 +521,10 @@ class RaftNode:
     def change_membership(self, change: MembershipChange, done: Applied) -> None:
         """One change at a time; ``done`` gets the :class:`Configuration` once it is committed, or why not."""
         self.replica.membership.change(change, done)
+        self._schedule_tick()
+
+    def abort_entry(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
+        self.replica.apply_recovery.force_abort(index, lambda _result, error: done(error))
         self._schedule_tick()
 
     def take_snapshot(self, done: Callable[[int, RaftKVError | None], None]) -> None:

@@ -83,6 +83,12 @@ class Cause(Enum):
         "read", "this node has not applied its token's entry within `request_timeout_ms`", BusyError,
         "entry {} was not applied at this node within request_timeout_ms; nothing was read, try again, or ask another node",
     )  # fmt: skip
+    READ_PAUSED = Row(
+        "read",
+        "apply was paused at this node for longer than `request_timeout_ms`",
+        BusyError,
+        "{}; nothing was read, try again, or ask another node",
+    )
     SYNCS_FULL = Row("read", "too many wait for a sync", BusyError, "{} commands are waiting for a sync; try again")
 
     def error(self, known: object = "") -> RaftKVError:

@@ -112,7 +112,7 @@ class ReadIndex:
 
     def _when_applied(self, index: int, now_ms: int, done: Done, late: Cause = Cause.READ_LATE) -> None:
         core = self._core
-        if core.applied >= index:
+        if core.applied >= index and not core.state_invalid:
             done(now_ms, None)
         else:
             waiting = _Waiting(core.monotonic() + core.timing.request_s, done, late, index)
@@ -199,6 +199,8 @@ class ReadIndex:
                 self._confirmed.append(_Confirmed(waiting.index, self._core.wall_ms(), waiting.reads))
 
     def _finish(self) -> None:
+        if self._core.state_invalid:
+            return
         applied = self._core.applied
         ready = [one for one in self._confirmed if one.index <= applied]
         if ready:
@@ -225,7 +227,8 @@ class ReadIndex:
         if late:
             self._confirmed = [one for one in self._confirmed if one.reads]
         for one in late:
-            one.done(0, one.late.error(one.index))
+            paused = self._core.apply_paused
+            one.done(0, Cause.READ_PAUSED.error(paused) if paused else one.late.error(one.index))
 
     def _wait_again(self, asked: _Round) -> None:
         """Its reads go back to those that wait, oldest first: the first one's deadline stands for all."""

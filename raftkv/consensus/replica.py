@@ -12,28 +12,32 @@ Every way in ends with the same steps: engine tick (commit, apply), snapshots, r
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
+from persistence.apply_progress import ApplyProgress
 from persistence.errors import LogFailedError
 from raftkv.consensus import seams
+from raftkv.consensus.aborts import ABORT
 from raftkv.consensus.appends import AppendGuard
+from raftkv.consensus.apply_recovery import ApplyPausedError, ApplyRecovery
 from raftkv.consensus.compaction import Compaction, Retention
 from raftkv.consensus.configuration import CONFIGURATION, Configuration, unwrap
 from raftkv.consensus.core import Core, Timing, Wire
 from raftkv.consensus.durability import DurabilityGuard
 from raftkv.consensus.election import ElectionGuard
-from raftkv.consensus.engine import REGULAR, Deliver, Engine, EngineTransport, configuration
+from raftkv.consensus.engine import Deliver, Engine, EngineTransport, configuration
 from raftkv.consensus.isolation import Isolation
-from raftkv.consensus.journal import JournalAdapter, WriteAheadLog
+from raftkv.consensus.journal import REGULAR, JournalAdapter, WriteAheadLog
 from raftkv.consensus.leadership import Transfer
 from raftkv.consensus.membership import Membership
 from raftkv.consensus.messages import (
     REPAIR_TERM,
     AppendEntries,
     AppendReply,
+    ApplyStatus,
     Heartbeat,
     Message,
     PreVote,
@@ -54,8 +58,9 @@ from raftkv.consensus.messages import (
 from raftkv.consensus.outcomes import Cause
 from raftkv.consensus.pulse import Pulse
 from raftkv.consensus.reads import ReadIndex
+from raftkv.consensus.rebuild import Machine
 from raftkv.consensus.replication import Replication
-from raftkv.consensus.snapshot_receiver import Aside, Staged, at_once
+from raftkv.consensus.snapshot_receiver import Aside, at_once
 from raftkv.consensus.snapshot_sender import Info
 from raftkv.consensus.snapshots import Snapshots, Store, Writer, begins_late
 from raftkv.consensus.stall import StallGuard
@@ -69,19 +74,6 @@ PENDING_MAX: Final = 4096
 """Proposals (batches) not yet applied; one more is refused as busy."""
 COMPACT_CHECK_S: Final = 0.1
 """How often the compaction policy is asked."""
-
-
-class Machine(Protocol):
-    """The replicated state machine."""
-
-    def apply(self, index: int, entry: bytes) -> object:
-        """Apply one entry; the same on every replica. Raising stops the node."""
-        ...
-
-    def dump(self) -> Iterable[bytes]: ...
-    def load(self, chunks: Iterable[bytes]) -> None: ...
-    def stage(self) -> Staged: ...
-    def adopt(self, staging: Any) -> None: ...
 
 
 _READ_MESSAGES: Final = frozenset({ReadProbe, ReadProbeAck, ReadIndexRequest, ReadIndexReply})
@@ -129,6 +121,7 @@ class Replica:
         compaction: Compaction,
         snapshot_file: str,
         aside: Aside = at_once,
+        progress: ApplyProgress | None = None,
     ) -> None:
         """``first`` is the configuration that the group began with; it counts until log or snapshot hold another.
 
@@ -139,7 +132,7 @@ class Replica:
         ``machine`` is empty, and the first tick loads the newest snapshot into it; or it holds the snapshot ``loaded``.
 
         ``snapshot_file`` is any existing file: the engine only tests that there is one when a snapshot exists.
-        ``aside`` runs what may wait for the disk for long beside the loop.
+        ``aside`` runs what may wait for the disk for long beside the loop. Without ``progress``, a restart forgets failed applies.
 
         Raises InvariantError when the log begins after what a snapshot covers.
         """
@@ -164,6 +157,17 @@ class Replica:
         self.stall = StallGuard(core, self.replication, self.transfer)
         self.pulse = Pulse(core, self.election, self.replication, self.appends)
         self.isolation = Isolation(core, self.replication)
+        self.apply_recovery = ApplyRecovery(
+            core,
+            machine,
+            progress or ApplyProgress(),
+            self.snapshots,
+            self.retention,
+            self.replication,
+            self.transfer,
+            self.state_repair,
+            self.propose,
+        )
         if late := begins_late(log, covered):
             core.halt(late)
         self._make_engine(journal, snapshot_file if newest else None)
@@ -187,13 +191,22 @@ class Replica:
         )
         core.engine.use_serializer(self.snapshots)
         core.engine.may_apply = lambda: not core.apply_paused
-        journal.on_configuration = membership.appended
-        journal.on_truncated = membership.truncated
+        journal.on_control_entry = self._on_control_entry
+        journal.on_truncated = self._on_truncated
         journal.committed = lambda: core.committed
         journal.first_kept = self.retention.first_kept
         membership.propose = self.propose
         membership.hand_over = lambda: self.transfer.start("", _forget)
         membership.on_voters = self.reads.voters_changed
+
+    def _on_control_entry(self, index: int, payload: bytes) -> None:
+        if payload[0] == CONFIGURATION:
+            self.membership.appended(index, payload)
+        self.apply_recovery.aborts.add(index, payload)
+
+    def _on_truncated(self, first: int) -> None:
+        self.membership.truncated(first)
+        self.apply_recovery.aborts.truncate(first)
 
     def _make_handlers(self) -> dict[type[Any], Callable[[str, Any], object]]:
         return {
@@ -212,6 +225,7 @@ class Replica:
             ReadIndexReply: lambda _peer, message: self.reads.on_reply(message),
             SnapshotChunk: self._on_chunk,
             SnapshotAck: self.snapshots.sender.on_ack,
+            ApplyStatus: self.apply_recovery.on_status,
             RepairRequest: self.state_repair.on_request,
             RepairReply: self.state_repair.on_reply,
         }
@@ -280,7 +294,9 @@ class Replica:
     def has_more_to_do(self) -> bool:
         """The next tick should come soon: a replay, or a snapshot that is being loaded, goes on piece by piece."""
         core = self.core
-        return (core.committed > core.applied and not core.apply_paused) or self.snapshots.receiver.has_more_to_do
+        if core.committed > core.applied and not core.apply_paused:
+            return True
+        return self.snapshots.receiver.has_more_to_do or self.apply_recovery.has_more_to_do
 
     def on_durable(self) -> None:
         """The log reports that more of it is durable. Needs not be called unless ``core.awaits_disk``, or the
@@ -314,6 +330,7 @@ class Replica:
         self.membership.tick()
         self.stall.tick()
         self.transfer.tick()
+        self.apply_recovery.tick()
         self.state_repair.tick()
         self.snapshots.sender.send()
         self.snapshots.receiver.tick()
@@ -334,7 +351,7 @@ class Replica:
             log.request_sync()
 
     def _guarded(self, work: Callable[..., object], *args: object) -> None:
-        """The apply guard (fault 10): an exception out of the engine or of apply stops the node, never an entry."""
+        """The apply guard (fault 10): an exception that :class:`ApplyRecovery` does not handle stops the node."""
         try:
             work(*args)
         except RaftKVError as error:
@@ -407,16 +424,21 @@ class Replica:
         """Proposals without an answer."""
         return len(self._pending)
 
-    def _apply(self, index: int, entry: bytes) -> None:
-        """The engine found ``entry`` committed."""
+    def _apply(self, index: int, entry: bytes) -> bool:
+        """The engine found ``entry`` committed. False if apply has paused before it."""
         result: object = None
-        if entry[0] == REGULAR:
-            began = self.core.monotonic()
-            result = self.machine.apply(index, entry)
-            if self.on_applied is not None:
-                self.on_applied(self.core.monotonic() - began)
-        elif entry[0] == CONFIGURATION:
-            result = self.membership.on_applied(index, entry)
+        try:
+            if entry[0] == REGULAR:
+                began = self.core.monotonic()
+                result = self.apply_recovery.apply(index, entry)
+                if self.on_applied is not None:
+                    self.on_applied(self.core.monotonic() - began)
+            elif entry[0] == CONFIGURATION:
+                result = self.membership.on_applied(index, entry)
+            elif entry[0] == ABORT:
+                self.apply_recovery.apply_abort(index, entry)
+        except ApplyPausedError:
+            return False
         pending = self._pending
         while pending and pending[0].index <= index:
             one = pending.popleft()
@@ -426,6 +448,7 @@ class Replica:
                 self._fail(one, Cause.OVERWRITTEN)
             else:
                 self._fail(one, Cause.COVERED)
+        return True
 
     def _expire_pending(self) -> None:
         now = self.core.monotonic()

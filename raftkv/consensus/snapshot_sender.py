@@ -111,7 +111,7 @@ class SnapshotSender:
             if not sending.repairs:
                 if peer not in needed:
                     self._end(peer)
-            elif peer in needed or self._core.apply_paused:  # it must catch up first; or this state is in doubt
+            elif peer in needed or self._core.state_invalid:  # it must catch up first; or this state is in doubt
                 self._end(peer)
             else:
                 self._send_to(peer)

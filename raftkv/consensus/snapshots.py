@@ -144,8 +144,8 @@ class Snapshots:
     @property
     def failure(self) -> str:
         """Why it could not be written, in words."""
-        if self._core.apply_paused:
-            return f"apply is paused ({self._core.apply_paused})"
+        if self._core.state_invalid:
+            return self._core.apply_paused
         error = self.error
         return error.strerror or str(error) if error is not None else "the process that wrote it ended"
 
@@ -158,6 +158,10 @@ class Snapshots:
             return OpenSnapshot(info.meta.index, info.meta.term, info.size_bytes, self._store.open(info))
         except SnapshotError:
             return None
+
+    def read_newest(self) -> Iterator[bytes] | None:
+        """The content of the newest snapshot; None without one."""
+        return None if self.newest is None else self._store.read(self.newest)
 
     def request(self) -> None:
         """Ask the engine to take one at its next tick. It passes what the newest covers already, unless that is gone."""
@@ -186,11 +190,11 @@ class Snapshots:
             self.request()
 
     def settle(self) -> None:
-        """After the engine's tick: a request that it did not take up had nothing new to write, or apply is paused."""
+        """After the engine's tick: a request that it did not take up had nothing new to write, or the state is invalid."""
         if self._requested:
             self._requested = False
             if self.on_written is not None:
-                self.on_written(self.index, not self._core.apply_paused)
+                self.on_written(self.index, not self._core.state_invalid)
 
     # ------------------------------------------------------------ the engine's serializer
     def checkSerializing(self) -> tuple[int, int | None]:  # noqa: N802 -- the engine's name
@@ -212,8 +216,8 @@ class Snapshots:
 
     def serialize(self, data: tuple[None, Entry, Entry, object], compact_to: int) -> None:
         """The engine wants a snapshot that ends with the entry ``data[1]``."""
-        if self._core.apply_paused:
-            return  # the state may be wrong
+        if self._core.state_invalid:
+            return
         payload, index, term = data[1]
         extra = wrap(self._membership.for_snapshot, payload)
         if len(extra) > EXTRA_BYTES_MAX:

@@ -68,10 +68,15 @@ class StateRepair:
             self._restart_timers()
         if not self.active:
             core.count("state_repairs_started")
-            self._index = 0
+            self._index, core.changed = 0, True
         self._sources, self._index = others, max(self._index, index)
         self._snapshots.receiver.repair = self
-        core.apply_paused, core.changed = reason, True
+        core.apply_paused, core.state_invalid = reason, True
+
+    def cancel(self) -> None:
+        """Ask for a snapshot no longer. Apply stays paused: the caller restores the state in another way."""
+        self._sources.clear()
+        self._snapshots.receiver.repair = None
 
     @property
     def _needed_index(self) -> int:
@@ -128,7 +133,7 @@ class StateRepair:
         self._snapshots.adopt_repair(info, staged)
         self._sources.clear()
         self._snapshots.receiver.repair = None
-        core.apply_paused, core.changed = "", True
+        core.apply_paused, core.state_invalid, core.changed = "", False, True
         core.count("state_repairs_completed")
         for listener in self.on_repaired:
             listener(source, info.meta.index)
@@ -140,7 +145,7 @@ class StateRepair:
 
     def _serve(self, peer: str, index: int) -> bool:
         core, snapshots = self._core, self._snapshots
-        if core.apply_paused:
+        if core.state_invalid:
             return False
         if snapshots.sender.offer(peer, index):
             return True

@@ -131,6 +131,9 @@ class Changes(Generic[T]):
             self._note(database, key, argv[0].lower())
 
     def replaced(self) -> None:
+        self._touched = None
+        # After a failed apply, the changes of the unfinished entry must not be delivered.
+        self._found = {index: found for index, found in self._found.items() if index <= self._machine.index}
         self._on_gap()
 
     def _note(self, number: int, key: bytes, cause: bytes) -> None:

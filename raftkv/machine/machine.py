@@ -2,7 +2,8 @@
 
 Nothing here reads a clock or draws a random number of its own: time is the entry's stamp (which never goes back), and
 randomness comes from a generator seeded by the entry's index. A :class:`~raftkv.errors.CommandError` is an answer; any
-other exception leaves through :meth:`StateMachine.apply` and stops the node, because the others may not share it.
+other exception leaves :meth:`StateMachine.apply` as an :class:`~raftkv.errors.ApplyFailedError`, after which the state
+must be discarded and rebuilt (:mod:`raftkv.consensus.apply_recovery`).
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import raftkv.access.scripts
 import raftkv.commands  # noqa: F401 -- both fill the table
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context, Publish, Refused
-from raftkv.errors import CommandError, InvariantError
+from raftkv.errors import HOUSEKEEPING, ApplyFailedError, CommandError, InvariantError, Position
 from raftkv.fast import scan
 from raftkv.machine.alarms import Alarm, Alarms, check
 from raftkv.machine.answers import Asker
@@ -43,9 +44,11 @@ from raftkv.machine.memory import MEMORY, Memory
 from raftkv.machine.modes import become_eventual
 from raftkv.machine.modes import check as modes_of
 from raftkv.machine.parts import Part, addressed
+from raftkv.machine.quarantine import QUARANTINE, Quarantine
 from raftkv.machine.receipts import RECEIPTS, Receipts
 from raftkv.machine.runner import Observer, Runner
 from raftkv.machine.sessions import Session, Sessions
+from raftkv.machine.stepper import HOUSEKEEPING_COMMAND, Stepper
 from raftkv.machine.users import USERS, Users
 from raftkv.machine.waiting import Waiting
 from raftkv.machine.waiting import check as check_waiting
@@ -106,8 +109,12 @@ class StateMachine:
         self.users = Users()
         self.memory = Memory(self.runner)
         self.parts: dict[bytes, Part] = {USERS: self.users, MEMORY: self.memory}
+        self.parts[QUARANTINE] = self.quarantine = Quarantine()
         self._answers_all = answers_all
         self.parts[RECEIPTS] = self.receipts = Receipts(self._run_transaction)
+        self._group: Group | None = None
+        self._ordinal = -1
+        """The group being applied, and its place in the entry."""
         self._prepared: dict[int, tuple[bytes, Sequence[Sequence[Asker]]]] = {}
 
     def _note_alarms(self) -> None:
@@ -131,46 +138,112 @@ class StateMachine:
         """The outcome of a prepared entry is known."""
         self._prepared.pop(id(entry), None)
 
-    def apply(self, index: int, entry: bytes) -> list[GroupResult]:
+    def apply(
+        self,
+        index: int,
+        entry: bytes,
+        aborted: Sequence[Position] = (),
+        on_step: Callable[[Position], None] | None = None,
+    ) -> list[GroupResult]:
         """Apply one entry; one result for each of its groups.
 
-        Raises InvariantError when the entry cannot be read, comes again, or the state has diverged from the leader's.
+        The commands at the ``aborted`` positions are answered with an error. With ``on_step``, commands run one at a
+        time and their positions are reported first.
+
+        Raises InvariantError, with the state unchanged, when the entry cannot be read or comes again. Raises
+        ApplyFailedError for any other failure.
         """
-        if index <= self.index:
-            msg = f"entry {index} would be applied after entry {self.index}"
+        before = self.index
+        if index <= before:
+            msg = f"entry {index} would be applied after entry {before}"
             raise InvariantError(msg)
+        stamp_ms = max(self.stamp_ms, stamp_of(entry))
+        found = list(groups(memoryview(entry)))
         self.index = self.watches.index = self.waiting.index = index
-        self.stamp_ms = max(self.stamp_ms, stamp_of(entry))
         self.cluster_version = max(self.cluster_version, entry[1])
-        self.keyspace.now_ms = self.stamp_ms
+        self.keyspace.now_ms = self.stamp_ms = stamp_ms
         self.keyspace.local = False
-        self.expired_keys += self._expiry.before(self.keyspace, entry[1])
-        self._pass_time()
-        prepared = self._prepared.pop(id(entry), None)
+        stepper = self.runner.failed = None
+        if aborted or on_step is not None or self.quarantine.strikes:
+            stepper = self._stepper(entry, aborted, on_step)
+        self.runner.stepper, self._group, self._ordinal = stepper, None, -1
+        try:
+            return self._apply_entry(entry, found)
+        except Exception as error:
+            self.index = before
+            raise ApplyFailedError(index, self._locate() if stepper is None else stepper.position, error) from error
+        finally:
+            self.runner.stepper = self._group = None
+
+    def _stepper(
+        self, entry: bytes, aborted: Sequence[Position], on_step: Callable[[Position], None] | None
+    ) -> Stepper | None:
+        """None if the entry can take the fast path after all."""
+        quarantine = self.quarantine
+        quarantine.collect(self.stamp_ms)
+        if aborted:
+            quarantine.expect_records(self.index, len(aborted))
+        elif on_step is None and not (quarantine.may_concern(entry) or quarantine.refuses(HOUSEKEEPING_COMMAND)):
+            return None
+        return Stepper(quarantine, self.stamp_ms, aborted, on_step)
+
+    def _locate(self) -> Position | None:
+        """The position of the command that raised, if the runner saw it and no other command has the same words."""
+        failed, group = self.runner.failed, self._group
+        if failed is None or group is None or group.kind not in {PLAIN, TXN}:
+            return None
+        try:
+            commands = commands_in(group)
+        except (InvariantError, MemoryError):
+            return None
+        return Position(self._ordinal, commands.index(failed)) if commands.count(failed) == 1 else None
+
+    def _apply_entry(self, entry: bytes, found: Sequence[Group]) -> list[GroupResult]:
+        runner, stepper = self.runner, self.runner.stepper
+        keeps_house = stepper is None or stepper.admit_housekeeping()
+        if keeps_house:
+            self.expired_keys += self._expiry.before(self.keyspace, entry[1])
+            self._pass_time()
+        prepared = self._prepared.get(id(entry))
         known = prepared[1] if prepared is not None and prepared[0] is entry else None
         # Another copy of an entry that was prepared here may have to be answered, too.
         answers = self._answers_all or bool(self._prepared)
-        gate = None if self.refusal is None and not self.runner.observers else self.runner
-        context = Context(self.keyspace, 0, index, None, gate, entry[1], self.publish, self.refused)
-        context.full = self.runner.full
-        if self.runner.serve is not None:
-            self.runner.serve(context)  # whose key has expired
-        results: list[GroupResult] = []
-        for ordinal, group in enumerate(groups(memoryview(entry))):
-            if group.kind != PLAIN or group.run is not None or (known is None and answers):
-                results.append(self._apply_group(context, group, commands_in(group), ordinal))
-            elif known is not None:
-                results.append(self.runner.answer_apart(context, known[ordinal]))
-            else:
-                context.db_index = group.database
-                self.runner.answer(context, group.data, group.commands, 0, 0)
-                results.append(None)
-        if self._expiry.has_backlog:
-            self.expired_keys += self._expiry.after(self.keyspace)
-            if self.runner.serve is not None:
-                self.runner.serve(context)
-        self.audit.after(index, self.waiting.sum + sum([one.sum for one in self.parts.values()]))
+        gate = None if self.refusal is None and not runner.observers else runner
+        context = Context(self.keyspace, 0, self.index, None, gate, entry[1], self.publish, self.refused)
+        context.full = runner.full
+        if runner.serve is not None and keeps_house:
+            runner.serve(context)  # whose key has expired
+        results = [
+            self._run_group(context, group, None if known is None else known[place], answers)
+            for place, group in enumerate(found)
+        ]
+        if stepper is not None:
+            stepper.move_to(HOUSEKEEPING)
+        if keeps_house:
+            if self._expiry.has_backlog:
+                self.expired_keys += self._expiry.after(self.keyspace)
+                if runner.serve is not None:
+                    runner.serve(context)
+            self.audit.after(self.index, self.waiting.sum + sum([one.sum for one in self.parts.values()]))
         return results
+
+    def _run_group(self, context: Context, group: Group, askers: Sequence[Asker] | None, answers: bool) -> GroupResult:
+        runner = self.runner
+        self._group = group
+        self._ordinal += 1
+        if runner.stepper is not None and (skipped := runner.stepper.admit_group(self._ordinal, group)) is not None:
+            return skipped
+        if group.kind != PLAIN or group.run is not None or (askers is None and answers):
+            return self._apply_group(context, group, commands_in(group), self._ordinal)
+        if askers is not None:
+            return runner.answer_apart(context, askers)
+        context.db_index = group.database
+        runner.answer(context, group.data, group.commands, 0, 0)
+        return None
+
+    def confirm_abort(self, index: int) -> bool:
+        """Apply an abort record for entry ``index``. False if this state was built without honouring it."""
+        return self.quarantine.confirm(index)
 
     def _pass_time(self) -> None:
         now_ms = self.stamp_ms
@@ -256,13 +329,16 @@ class StateMachine:
         return len(self.eventual)
 
     def _run_transaction(self, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
-        aborted = self.runner.abort(commands)
+        stepper = self.runner.stepper
+        aborted = (None if stepper is None else stepper.admit(commands)) or self.runner.abort(commands)
         if aborted is not None:
             return aborted
         if not all(map(self.watches.unchanged, group.watches)):
             return NIL_ARRAY
         replies: list[Reply] = []
         for argv in commands:
+            if stepper is not None:
+                stepper.enter(len(replies))
             if argv[0].upper() == b"SELECT" and len(argv) == 2:
                 replies.append(_select(context, argv[1]))
             else:
@@ -299,6 +375,7 @@ class StateMachine:
         """
         self.alarms = Alarms()
         self._note_alarms()
+        self.quarantine.restore(b"", self.keyspace)
         self.sessions = Sessions()
         self.watches = Watches(self.keyspace)
         self.watches.hook()
@@ -332,7 +409,9 @@ class StateMachine:
     @property
     def next_expiry_ms(self) -> int | None:
         """A lower bound of when the next key expires, or a client has waited long enough; None when none does."""
-        due = [self.waiting.next_expiry_ms, *(one.next_expiry_ms for one in self.keyspace.expiring())]
+        due = [self.quarantine.next_expiry_ms]
+        if not self.quarantine.refuses(HOUSEKEEPING_COMMAND):
+            due += [self.waiting.next_expiry_ms, *(one.next_expiry_ms for one in self.keyspace.expiring())]
         return min((one for one in due if one is not None), default=None)
 
     def digest(self) -> tuple[str, int]:
@@ -370,6 +449,11 @@ class StateMachine:
     # ------------------------------------------------------------ snapshots
     def dump(self) -> Iterator[bytes]:
         """The whole state, in chunks."""
+        yield encode_state(self._state())
+        self.keyspace.now_ms = self.stamp_ms  # and not the time of the last read, which no other replica knows
+        yield from dump(self.keyspace)
+
+    def _state(self) -> State:
         sessions = [
             (identity, one.ttl_ms, one.used_ms, one.acknowledged, [(n, *reply) for n, reply in one.replies.items()])
             for identity, one in self.sessions.by_id.items()
@@ -379,14 +463,11 @@ class StateMachine:
             for (database, key), one in self.watches.by_key.items()
         ]
         alarms = [(one.node, one.kind, one.reason, one.since_ms) for one in self.alarms.standing]
-        state = State(
+        return State(
             VERSION, self.index, self.stamp_ms, sessions, watches, self.audit.round, alarms, list(self.eventual),
             *self.keyspace.library.state(), self.waiting.packed(),
             {name: packed for name, one in self.parts.items() if (packed := one.packed())}, self.cluster_version,
         )  # fmt: skip
-        yield encode_state(state)
-        self.keyspace.now_ms = self.stamp_ms  # and not the time of the last read, which no other replica knows
-        yield from dump(self.keyspace)
 
     def load(self, chunks: Iterable[bytes]) -> None:
         """Become the state that :meth:`dump` wrote. Raises InvariantError when it is damaged or of another version."""
@@ -424,13 +505,35 @@ class StateMachine:
         self.index, self.stamp_ms, self.cluster_version = state.index, state.stamp_ms, state.cluster_version
         self._digest = StateDigest(keyspace)
         self.audit = Audit(self._digest, self.audit.interval, self.audit.on_digest, state.index)
-        self._prepared.clear()
         for name, part in self.parts.items():
             part.restore(state.parts.get(name, b""), keyspace)
         for one in self.watches.listeners:
             one.replaced()
         self.alarms = Alarms(tuple(Alarm(*one) for one in state.alarms))
         self._note_alarms()
+
+    # ------------------------------------------------------------ after a failed apply
+    def discard(self) -> Staging:
+        """Give up the half-changed data, to be released by the caller. Users and settings stay in force."""
+        staging = Staging()
+        staging.keyspace, self.keyspace = self.keyspace, staging.keyspace
+        self._digest = StateDigest(self.keyspace)
+        if self.waiting.listener is not None:
+            self.waiting.listener.replaced()
+        for one in self.watches.listeners:
+            one.replaced()
+        return staging
+
+    @staticmethod
+    def scratch() -> StateMachine:
+        """An empty machine for replaying a log: it has no listeners, takes no digests and encodes no replies."""
+        return StateMachine(digest_interval=0, answers_all=False)
+
+    def take_over(self, scratch: StateMachine) -> None:
+        """Become the state of ``scratch``, which must not be used afterwards."""
+        staging = Staging()
+        staging.state, staging.keyspace = scratch._state(), scratch.keyspace
+        self.adopt(staging)
 
 
 def _select(context: Context, number: bytes) -> Reply:

@@ -14,6 +14,7 @@ from raftkv.errors import CommandError, InvariantError, OutOfMemoryError
 from raftkv.fast import parse
 from raftkv.machine.alarms import first_denied, takes_space
 from raftkv.machine.answers import Answered, Apart, Asker, encoded
+from raftkv.machine.stepper import Stepper
 from raftkv.machine.watches import Listener
 from raftkv.protocol.replies import Reply
 
@@ -56,6 +57,10 @@ class Runner:
         """Without any, no command pays for there being such a thing."""
         self.serve: Callable[[Context], None] | None = None
         """Gives what a command has brought to clients that wait for it, before the next one runs; None: nobody waits."""
+        self.stepper: Stepper | None = None
+        """Set while an entry is applied one command at a time."""
+        self.failed: Argv | None = None
+        """The outermost command that last raised anything but a CommandError."""
 
     def refuse(self, refusal: CommandError | None) -> None:
         """Answer commands that may take space with ``refusal``, or run them again.
@@ -86,10 +91,14 @@ class Runner:
     # ------------------------------------------------------------ one by one
     def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         """Run independent commands in the general way. A command's error is its reply."""
-        if self.serve is None:
+        stepper = self.stepper
+        if self.serve is None and stepper is None:
             return self.run_together(context, commands)
         replies: list[Reply] = []
         for argv in commands:
+            if stepper is not None and (skipped := stepper.admit((argv,))) is not None:
+                replies.append(skipped)
+                continue
             replies += self.run_together(context, (argv,))
             if self.serve is not None:
                 self.serve(context)
@@ -98,6 +107,7 @@ class Runner:
     def run_together(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         """The same of commands that nothing comes between, also where a script among them has others run."""
         serve, self.serve = self.serve, None
+        stepper, self.stepper = self.stepper, None
         try:
             if not self.observers or context.keyspace.local:  # a local read changes nothing
                 return self._run(context, commands)
@@ -110,7 +120,7 @@ class Runner:
                     one.end(context, argv)
             return replies
         finally:
-            self.serve = serve  # the node survives a read that raises
+            self.serve, self.stepper = serve, stepper  # the node survives a read that raises
 
     def _run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         replies: list[Reply] = []
@@ -128,6 +138,9 @@ class Runner:
                 add(function(context, argv))
             except CommandError as error:
                 add(error)
+            except Exception:
+                self.failed = argv
+                raise
         return replies
 
     def _run_any(self, context: Context, argv: Argv) -> Reply:
@@ -155,7 +168,7 @@ class Runner:
         together = 1
         parts: list[bytes] = []
         errors: list[tuple[Argv, Reply]] = []
-        quick = not writes or (self._open and not (self.observers and self._is_observed(raw)))
+        quick = not writes or (self._open and self.stepper is None and not (self.observers and self._is_observed(raw)))
         while count:
             if quick:
                 wanted = proto if size <= room else 0
@@ -190,7 +203,7 @@ class Runner:
         self, context: Context, rows: list[bytes], proto: int, *, writes: bool = True
     ) -> tuple[list[bytes], int]:
         """The replies to senders of one command each, up to the first that needs :meth:`answer`; how many are nil."""
-        if writes and (self.observers or not self._open):
+        if writes and (self.observers or not self._open or self.stepper is not None):
             return [], 0
         return context.db.run_each(rows, proto, writes=writes)
 

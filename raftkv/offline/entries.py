@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from raftkv.consensus.aborts import ABORT, AbortRecord
 from raftkv.consensus.configuration import CONFIGURATION, Configuration
 from raftkv.errors import InvariantError
 from raftkv.machine.batch import (
@@ -59,6 +60,9 @@ def explain(payload: bytes, index: int, *, whole: bool = False) -> dict[str, Any
             return _batch(payload, whole=whole)
         if kind == CONFIGURATION:
             return _configuration(Configuration.decode(payload, index))
+        if kind == ABORT:
+            record = AbortRecord.decode(payload)
+            return {"entry": "abort", "aborted_index": record.entry, "position": str(record.position)}
     except InvariantError as error:
         return {"entry": "unreadable", "unreadable": error.message}
     if kind == NO_OP:
@@ -138,6 +142,8 @@ def one_line(found: dict[str, Any]) -> str:
     kind = found["entry"]
     if kind == "batch":
         return f"{found['time']} " + "; ".join(f"{_head(one)}{' | '.join(_commands(one))}" for one in found["groups"])
+    if kind == "abort":
+        return f"abort: entry {found['aborted_index']}, {found['position']}"
     if kind == "configuration":
         return f"configuration: {found['members']}"
     return f"unreadable: {found['unreadable']}" if kind == "unreadable" else str(kind)

@@ -8,6 +8,7 @@ taken is a setting of that cluster. The keys of the whole state must fit into me
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import chain
@@ -17,14 +18,16 @@ from persistence.archive import BaseFile, Place, Run, entries_after, header_of, 
 from persistence.backup import Backup, is_backup, show_time
 from persistence.directory import IDENTITY, DataDirectory
 from persistence.entries import Archived
+from persistence.errors import PersistenceError
 from persistence.files import Files, OsFiles, join
 from persistence.overlay import OverlayFiles
 from persistence.points import DAMAGED_BASE, Range, ranges, route
 from persistence.snapshots import SnapshotStore
 from persistence.wal import Log
-from raftkv.consensus.engine import REGULAR
+from raftkv.consensus.aborts import ABORT, Aborts
+from raftkv.consensus.journal import REGULAR
 from raftkv.consensus.survivor import examine
-from raftkv.errors import InvariantError, RaftKVError
+from raftkv.errors import ApplyFailedError, InvariantError, RaftKVError
 from raftkv.machine.batch import stamp_of
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.backup import told
@@ -176,13 +179,8 @@ def of_backup(path: str, files: Files | None = None) -> Point:
             file.close()
 
 
-def replaying_machine() -> StateMachine:
-    """One that compares no digests, and whose replies nobody reads."""
-    return StateMachine(digest_interval=0, answers_all=False)
-
-
 def _of_backup(backup: Backup, path: str) -> Point:
-    machine = replaying_machine()
+    machine = StateMachine.scratch()
     try:
         machine.load(backup)
     except InvariantError as error:
@@ -191,18 +189,21 @@ def _of_backup(backup: Backup, path: str) -> Point:
     return Point(path, origin.cluster_id, origin.index, origin.term, machine)
 
 
-def of_archive(path: str, target: Target = NEWEST, files: Files | None = None) -> Point:
-    """The state at a point of an archive, from its newest base before it on. Raises RaftKVError."""
+def of_archive(path: str, target: Target = NEWEST, files: Files | None = None, aborts: Aborts | None = None) -> Point:
+    """The state at a point of an archive, from its newest base before it on. Raises RaftKVError.
+
+    ``aborts`` holds abort records that may not be archived yet, and gets those that are.
+    """
     files = files or OsFiles()
     with told(path):
         way = route(path, files, to_index=target.index, to_ms=target.stamp_ms)
         start = _start(way.base, way.cluster_id, path, files)
-        return _go_on(start, path, way.run, target, files)
+        return _go_on(start, path, way.run, target, files, aborts)
 
 
 def _start(base: BaseFile | None, cluster_id: str, path: str, files: Files) -> Point:
     if base is None:
-        return Point(path, cluster_id, 0, 0, replaying_machine())
+        return Point(path, cluster_id, 0, 0, StateMachine.scratch())
     try:
         found = of_backup(base.path, files)
     except RaftKVError as error:
@@ -263,13 +264,17 @@ def _run_after(start: Point, archive: str, found: list[Range], target: Target, f
     raise RaftKVError(f"{archive} does not lead from entry {start.index} to {target}; it holds {held}{hint}")
 
 
-def _go_on(start: Point, path: str, run: Run, target: Target, files: Files) -> Point:
+def _go_on(start: Point, path: str, run: Run, target: Target, files: Files, aborts: Aborts | None = None) -> Point:
+    aborts, place = aborts or Aborts(), Place(start.index, start.term)
     with told(path):
-        entries = entries_after(files, run, Place(start.index, start.term), start.cluster_id)
-        return _apply(start, path, entries, target)
+        # An abort record may lie beyond the target. Damage matters only before it, where the second pass reports it.
+        with suppress(PersistenceError):
+            for entry in entries_after(files, run, place, start.cluster_id):
+                aborts.add(entry.index, entry.payload)
+        return _apply(start, path, entries_after(files, run, place, start.cluster_id), target, aborts)
 
 
-def _apply(start: Point, source: str, entries: Iterator[Archived], target: Target) -> Point:
+def _apply(start: Point, source: str, entries: Iterator[Archived], target: Target, aborts: Aborts) -> Point:
     machine, index, term = start.machine, start.index, start.term
     for entry in entries:
         if not target.includes(entry):
@@ -279,11 +284,15 @@ def _apply(start: Point, source: str, entries: Iterator[Archived], target: Targe
                 )
             break
         index, term = entry.index, entry.term
-        if entry.payload[:1] == bytes([REGULAR]):
-            try:
-                machine.apply(index, entry.payload)
-            except InvariantError as error:
-                raise RaftKVError(f"{source}, entry {index}: {error.message}") from error
+        try:
+            aborts.replay(machine, index, entry.payload)
+        except InvariantError as error:
+            raise RaftKVError(f"{source}, entry {index}: {error.message}") from error
+        except ApplyFailedError as error:
+            raise RaftKVError(
+                f"{source}: {error.message}, and no abort record follows it. The last point that can be reached is "
+                f"entry {index - 1}; a node started on this log recovers by itself"
+            ) from error
     if not index or (target.index is not None and index != target.index):
         raise RaftKVError(f"{source} ends with entry {index}, {target} was asked for")
     return Point(source, start.cluster_id, index, term, machine, start.note)
@@ -301,7 +310,7 @@ def _of_node(path: str, files: Files) -> Point:
             newest = (store := SnapshotStore(directory.snapshot_path, layer)).newest()
             with Log.open(directory.log_path, files=layer) as log:
                 holding = examine(log, newest.meta if newest else None)
-                machine = replaying_machine()
+                machine = StateMachine.scratch()
                 start = Point(path, directory.identity.cluster_id, 0, 0, machine)
                 if newest is not None:
                     machine.load(store.read(newest))
@@ -311,7 +320,9 @@ def _of_node(path: str, files: Files) -> Point:
                         f"entries {start.index + 1} to {holding.last_index} of {path} are taken as they stand in its log: the "
                         "last ones may never have been committed"
                     )
-                    start = _apply(start, path, _of_log(log, start.index + 1), NEWEST)
+                    aborts = Aborts()
+                    aborts.add_all(log.beginning_with(ABORT, start.index + 1))
+                    start = _apply(start, path, _of_log(log, start.index + 1), NEWEST, aborts)
                 if not start.index:
                     raise RaftKVError(f"{path} holds no entry and no snapshot")
                 if machine.eventual:

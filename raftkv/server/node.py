@@ -16,7 +16,7 @@ from raftkv import __version__, fast
 from raftkv.clock import Clock, work_of_this_thread
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
-from raftkv.errors import ProtocolError, RaftKVError
+from raftkv.errors import ApplyFailedError, ProtocolError, RaftKVError
 from raftkv.replicator import Applied
 from raftkv.server.access import Beginning, Guard, Registrar
 from raftkv.server.analytics import ANALYTICS_MARK, Survey
@@ -40,6 +40,7 @@ from raftkv.server.telemetry import (
     clients_possible,
     contain,
     containment,
+    internal_errors,
     logs,
     read_process_usage,
 )
@@ -58,7 +59,7 @@ from raftkv.server.writes import (
     Ticker,
     digest_group,
 )
-from raftkv.versions import V3
+from raftkv.versions import V3, V4
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -185,7 +186,9 @@ class ServerNode:
         self.forwarder.forwardable = self._versions.forwardable
         machine.refused = self.guard.refused_in_script
         metrics.raft_events = raft.replica.core.counters
-        raft.replica.on_applied = metrics.apply_seconds.observe
+        raft.replica.on_applied = self._on_applied
+        raft.replica.apply_recovery.on_failure = self._on_apply_failure
+        raft.replica.apply_recovery.understands = lambda peer: raft.supports(peer, V4)
         machine.audit.on_digest = self._on_digest
         raft.links.on_application = self._on_application
         raft.links.routes = self.settings.peer_routes
@@ -390,6 +393,17 @@ class ServerNode:
             self.log.info("snapshot written", index=index, bytes=size_bytes, seconds=round(seconds, 3))
         else:
             self.metrics.snapshots_failed += 1
+
+    def _on_applied(self, seconds: float) -> None:
+        self.metrics.apply_seconds.observe(seconds)
+        if self.pubsub.held:
+            self.pubsub.deliver_held()
+
+    def _on_apply_failure(self, error: ApplyFailedError) -> None:
+        self.pubsub.held.clear()
+        internal_errors.report(
+            "apply", error.__cause__ or error, index=error.index, position=error.position or "unknown"
+        )
 
     def _refused(self, tickets: list[Ticket]) -> None:
         self.forwarder.take_back(tickets)

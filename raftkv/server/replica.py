@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from persistence.apply_progress import ApplyProgress
 from persistence.directory import IDENTITY, DataDirectory
 from persistence.snapshots import SnapshotMeta
 from raftkv.clock import Clock
@@ -16,6 +17,7 @@ from raftkv.consensus.fork import ForkedWriter
 from raftkv.consensus.links import Introduction
 from raftkv.consensus.node import RaftNode
 from raftkv.offline.repair import known_members
+from raftkv.replicator import Report
 from raftkv.server.disk import Disk
 from raftkv.server.telemetry import logs
 
@@ -68,4 +70,14 @@ def make_replica(settings: Settings, directory: DataDirectory, clock: Clock, dis
         ),
         snapshot_file=str(Path(directory.path) / IDENTITY),
         report=report,
+        progress=_open_progress(directory, report),
     )
+
+
+def _open_progress(directory: DataDirectory, report: Report) -> ApplyProgress:
+    """A full disk must not keep a node from starting, so the progress is then kept in memory."""
+    try:
+        return ApplyProgress.open(directory.path)
+    except OSError as error:
+        report.warning("apply-progress cannot be written; a restart will forget failed applies", reason=error.strerror)
+        return ApplyProgress()

@@ -112,7 +112,7 @@ def test_the_next_source_is_tried(group, trouble):
     group.corrupt(member)
     if trouble == "paused":
         snapshot(group, first)
-        first.replica.core.apply_paused = "in doubt"
+        first.replica.core.apply_paused, first.replica.core.state_invalid = "in doubt", True
     elif trouble == "down":
         group.end(first)
     elif trouble == "unreadable content":
@@ -122,7 +122,7 @@ def test_the_next_source_is_tried(group, trouble):
         group.until(lambda: member.replica.snapshots.receiver.is_receiving, step=0.0001)
         group.end(first)
     group.until(used.__len__)
-    first.replica.core.apply_paused = ""
+    first.replica.core.apply_paused, first.replica.core.state_invalid = "", False
     group.check()
     assert used == [second.id]
 
@@ -143,7 +143,7 @@ def test_a_snapshot_of_the_wrong_state_that_is_being_written_does_not_outlive_th
 def test_no_snapshot_is_taken_while_apply_is_paused(group):
     member, outcomes = group.followers()[0], []
     member.replica.snapshots.on_written = lambda _index, written: outcomes.append(written)
-    member.replica.core.apply_paused = "in doubt"
+    member.replica.core.apply_paused, member.replica.core.state_invalid = "in doubt", True
     member.call(member.replica.take_snapshot)
     group.run(1.0)
     assert (outcomes, snapshots_in(member)) == ([False], [])

@@ -13,8 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from raftkv.consensus.configuration import CONFIGURATION, Configuration, Member
-from raftkv.consensus.engine import REGULAR
-from raftkv.consensus.journal import JournalAdapter
+from raftkv.consensus.journal import REGULAR, JournalAdapter
 from raftkv.consensus.membership import Membership
 from raftkv.consensus.messages import Entry
 from raftkv.consensus.replication import Replication
@@ -71,7 +70,7 @@ class Node(RuleBasedStateMachine):
         self.engine_peers = core.peers  # the engine begins with them
         self.told.clear()
         self.membership.on_change = self.told.append
-        self.journal.on_configuration = self.membership.appended
+        self.journal.on_control_entry = self.membership.appended
         self.journal.on_truncated = self.membership.truncated
         self.fake.commit(max(covered, 1))
 

@@ -6,6 +6,7 @@ Importing this package declares them in :data:`raftkv.commands.registry.TABLE`.
 from __future__ import annotations
 
 from raftkv.server.commands import (
+    aborts,
     acl,
     alarms,
     analytics,
@@ -36,6 +37,7 @@ from raftkv.server.commands import (
 )
 
 __all__ = [
+    "aborts",
     "acl",
     "alarms",
     "analytics",

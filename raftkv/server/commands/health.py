@@ -65,8 +65,9 @@ async def health(context: ServerContext, _argv: Argv) -> Reply:
 
 async def _why_unavailable(node: Node) -> str:
     """Empty if a linearizable read succeeds now: a node that was just cut off cannot tell otherwise."""
-    if halted := node.replicator.status().halted:
-        return halted
+    status = node.replicator.status()
+    if status.halted or status.apply_paused:
+        return status.halted or status.apply_paused
     try:
         await asyncio.wait_for(completed(node.replicator.read_barrier), MAJORITY_S)
     except TimeoutError:

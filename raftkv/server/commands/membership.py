@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final, NoReturn
+from typing import Final
 
 from raftkv.commands.registry import Argv, command
 from raftkv.config_values import Members, is_wildcard, split_address
@@ -106,9 +106,13 @@ def _member_fields(member: Member, status: ReplicationStatus) -> Reply:
 
 
 # ---------------------------------------------------------------- changing
-def _refuse_as_follower(node: Node, status: ReplicationStatus) -> NoReturn:
+def require_leader(node: Node) -> None:
+    """Raise an error that names the leader, unless this node is the leader."""
+    status = node.replicator.status()
     if status.halted:
         raise NodeStoppedError(status.halted)
+    if status.role == "leader":
+        return
     if not status.leader_id and not status.is_member:
         raise NoLeaderError(f"{status.node_id} is no member of the cluster yet; ask one that is")
     if not status.leader_id:
@@ -120,9 +124,7 @@ def _refuse_as_follower(node: Node, status: ReplicationStatus) -> NoReturn:
 async def _changed(context: ServerContext, change: MembershipChange) -> Reply:
     """Have the leader commit ``change``."""
     node = context.node
-    status = node.replicator.status()
-    if status.role != "leader" or status.halted:
-        _refuse_as_follower(node, status)
+    require_leader(node)
 
     def start(done: Callable[[object, RaftKVError | None], None]) -> None:
         node.replicator.change_membership(change, done)
@@ -192,8 +194,7 @@ async def raft_transfer(context: ServerContext, argv: Argv) -> Reply:
     if target is not None and target not in status.peers and target != status.node_id:
         known = ", ".join(sorted([status.node_id, *status.peers]))
         raise CommandError(f"No member with the id '{target}'; the members are: {known}")
-    if status.role != "leader" or status.halted:
-        _refuse_as_follower(context.node, status)
+    require_leader(context.node)
 
     def start(done: Callable[[None, RaftKVError | None], None]) -> None:
         replicator.transfer_leadership(target, lambda error: done(None, error))

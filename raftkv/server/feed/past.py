@@ -28,13 +28,13 @@ from persistence.files import OsFiles
 from persistence.points import route
 from persistence.snapshot_file import NAME, order
 from raftkv import forked
-from raftkv.consensus.engine import REGULAR
+from raftkv.consensus.aborts import Aborts
 from raftkv.consensus.replica import Replica
 from raftkv.errors import BusyError, RaftKVError
 from raftkv.machine.changes import Change, Changes, Interests
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.backup import told
-from raftkv.offline.points import Target, of_archive, replaying_machine
+from raftkv.offline.points import Target, of_archive
 from raftkv.offline.state import load_snapshot
 
 STEP_ENTRIES: Final = 256
@@ -96,11 +96,12 @@ class Past:
         self, way: Way, first: int, last: int, interests: Interests[Any]
     ) -> AsyncGenerator[tuple[int, list[Change]], None]:
         """Of the applied entries ``first`` to ``last``, by entry; the last one comes in any case. Raises RaftKVError."""
+        aborts = await self._aborts(way.index + 1)
         with told("a process that replays the log"):
             ours, theirs = socket.socketpair()
             with ours, theirs:
                 child = forked.start(
-                    "a replay", lambda: _replay(theirs, way, first, last, interests), {theirs.fileno()}
+                    "a replay", lambda: _replay(theirs, way, first, last, interests, aborts), {theirs.fileno()}
                 )
                 theirs.close()
                 try:
@@ -118,6 +119,17 @@ class Past:
                 finally:
                     os.kill(child, signal.SIGKILL)
                     await asyncio.to_thread(os.waitpid, child, 0)
+
+    async def _aborts(self, first: int) -> Aborts:
+        """The committed abort records in the log from entry ``first`` on."""
+        core, aborts = self._replica.core, Aborts()
+        last = core.committed
+        while core.log.first_index <= first <= last:
+            entries = core.log.entries(first, min(STEP_ENTRIES, last + 1 - first), STEP_BYTES)
+            aborts.add_all(entries)
+            first = entries[-1][1] + 1
+            await asyncio.sleep(0)
+        return aborts
 
     async def _feed(self, writer: asyncio.StreamWriter, first: int, last: int) -> None:
         """Where this ends early, for whatever reason, the child says which entry it lacks."""
@@ -151,10 +163,10 @@ async def _next(reader: asyncio.StreamReader) -> tuple[int, list[Change]]:
 
 
 # ------------------------------------------------------------------ in the child
-def _replay(parent: socket.socket, way: Way, first: int, last: int, interests: Interests[Any]) -> None:
+def _replay(parent: socket.socket, way: Way, first: int, last: int, interests: Interests[Any], aborts: Aborts) -> None:
     logging.disable()  # scripts have said it once
     try:
-        machine, archived = _begin(way, first)
+        machine, archived = _begin(way, first, aborts)
         gc.freeze()  # what was inherited stays untouched, what the entries leave is collected
         gc.enable()
         changes = Changes(machine, interests)
@@ -163,8 +175,7 @@ def _replay(parent: socket.socket, way: Way, first: int, last: int, interests: I
             if index >= first and not observes:
                 observes = True
                 machine.observe(changes, wanted=True)
-            if payload[0] == REGULAR:
-                machine.apply(index, payload)
+            aborts.replay(machine, index, payload)
             found = changes.take().get(index, [])
             if found or index == last:
                 parent.sendall(_framed(index, msgspec.msgpack.encode(found)))
@@ -176,12 +187,12 @@ def _replay(parent: socket.socket, way: Way, first: int, last: int, interests: I
         signal.pause()  # to end with entries unread would reset the connection, and lose the reason
 
 
-def _begin(way: Way, first: int) -> tuple[StateMachine, Iterator[tuple[int, bytes]]]:
+def _begin(way: Way, first: int, aborts: Aborts) -> tuple[StateMachine, Iterator[tuple[int, bytes]]]:
     """A state before entry ``first``, and the entries between it and the log."""
     if way.archive:
-        point = of_archive(way.archive, Target(index=max(1, first - 1)))  # entry 1 changes nothing
+        point = of_archive(way.archive, Target(index=max(1, first - 1)), aborts=aborts)  # entry 1 changes nothing
         return point.machine, _archived(way, Place(point.index, point.term))
-    machine = replaying_machine()
+    machine = StateMachine.scratch()
     if way.snapshot:
         load_snapshot(way.snapshot, into=machine)
     return machine, iter(())

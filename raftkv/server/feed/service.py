@@ -153,7 +153,10 @@ class Feed:
 
     def _on_gap(self) -> None:
         self._tell()
-        self._end(self._watchers.values(), BusyError("this node has skipped entries by a snapshot; go on at another"))
+        self._end(
+            self._watchers.values(),
+            BusyError("this node has replaced its state; go on with FROM, here or at another node"),
+        )
 
     def step(self, now: float) -> None:
         """Now and then."""

@@ -207,6 +207,8 @@ async def _probe(node: Node, barriers: _Barriers) -> str:
     status = node.replicator.status()
     if status.halted:
         return status.halted
+    if status.apply_paused:
+        return status.apply_paused
     if status.repairing:
         return status.repairing
     if not status.is_member:

@@ -161,6 +161,8 @@ def _raft() -> tuple[Metric, ...]:
         ("changing", "1 while a change of the members is not committed.", lambda s: s.status.changing),
         ("repairing", "1 while a node whose disk was damaged is not yet again what it was.",
          lambda s: bool(s.status.repairing)),
+        ("apply_paused", "1 while this replica recovers from a failed apply or a wrong state.",
+         lambda s: bool(s.status.apply_paused)),
         ("halted", "1 when this replica stopped; /health says why.", lambda s: bool(s.status.halted)),
     )  # fmt: skip
     return (

@@ -31,6 +31,8 @@ class PubSub:
         """By name and the client's id."""
         self._coming: Counter[tuple[Kind, bytes]] = Counter()
         """Subscriptions that wait to be confirmed: whatever the others are told meanwhile counts them."""
+        self.held: list[tuple[Kind, bytes, bytes]] = []
+        """The messages of the entry being applied. If it fails, they are dropped: it will be applied again, or aborted."""
 
     # ------------------------------------------------------------ subscriptions
     def subscribe(self, client: Client, kind: Kind, names: list[bytes], *, wait: bool) -> Reply | Awaitable[Reply]:
@@ -141,11 +143,17 @@ class PubSub:
             client.push(encoded[proto])
         return len(clients)
 
-    @contain("pubsub")
     def published_here(self, command: bytes, channel: bytes, message: bytes) -> None:
-        """By an entry of the log, which every node applies."""
+        """By the entry being applied, which every node applies. The message waits for :meth:`deliver_held`."""
         if self._is_news():
-            self.deliver(SHARD if command == b"SPUBLISH" else CHANNEL, channel, message)
+            self.held.append((SHARD if command == b"SPUBLISH" else CHANNEL, channel, message))
+
+    def deliver_held(self) -> None:
+        """Deliver the messages of an entry that was applied completely."""
+        held, self.held = self.held, []
+        for one in held:
+            with contain("pubsub"):
+                self.deliver(*one)
 
     def published(self, command: bytes, channel: bytes, message: bytes) -> None:
         """By a script that this node alone runs."""

@@ -146,6 +146,9 @@ class Teller:
             self.replaced()
 
     def replaced(self) -> None:
+        applied = self._machine.index  # after a failed apply, the answers of the unfinished entry must not be sent
+        self._fresh = [one for one in self._fresh if one.answered_at <= applied]
+        self._from_log = [one for one in self._from_log if one.index <= applied]
         self._asks_all = True
         self._soon()
 

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from raftkv.clock import Clock
 from raftkv.consensus.messages import ENTRY_BYTES_MAX
-from raftkv.errors import BusyError, RaftKVError
+from raftkv.errors import AbortedError, BusyError, RaftKVError
 from raftkv.machine.answers import Apart
 from raftkv.machine.batch import ALARM, DIGEST, TICK, Group, encode_group, header, plain
 from raftkv.machine.machine import StateMachine
@@ -269,6 +269,10 @@ def _close(run: list[Ticket], parts: list[bytes], owners: list[list[Ticket]]) ->
 
 
 def _answer(tickets: list[Ticket], result: Any) -> None:
+    if type(result) is AbortedError:
+        for ticket in tickets:
+            ticket.fail(result)
+        return
     if tickets[0].group is not None:
         tickets[0].answer((result,))
         return

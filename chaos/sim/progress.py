@@ -1,0 +1,22 @@
+"""The ``apply-progress`` file of a simulated node."""
+
+from __future__ import annotations
+
+from persistence.apply_progress import EMPTY, ApplyProgress
+
+
+class ProgressFile:
+    """Survives a kill whole. A power cut leaves only what was synced."""
+
+    def __init__(self) -> None:
+        self._cached = bytearray(EMPTY)
+        self._synced = EMPTY
+
+    def open(self) -> ApplyProgress:
+        return ApplyProgress(self._cached, self._sync)
+
+    def _sync(self) -> None:
+        self._synced = bytes(self._cached)
+
+    def power_cut(self) -> None:
+        self._cached = bytearray(self._synced)

@@ -1,0 +1,99 @@
+"""The ``apply-progress`` file: what a replica remembers about applying entries when its process is killed.
+
+It answers three questions after a restart. Was the process killed inside an entry, and at which command? Has this
+replica ever applied an entry, so that its result may have been acknowledged? Has it reported an entry as failed, and
+so promised not to apply it?
+
+The file is memory-mapped, because it is written twice per entry. The kernel keeps those writes when the process is
+killed. Only promises are synced, so after a power cut the other fields may be some seconds old.
+
+Layout, little-endian: ``"RKVAPPLY" | u64 format``, then ten 64-bit fields in the order of the offsets below.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+from collections.abc import Callable
+from pathlib import Path
+from struct import Struct
+from typing import Final, NamedTuple, Self
+
+from persistence.files import OsFiles
+
+FILE_NAME: Final = "apply-progress"
+VERSION: Final = 1
+
+_HEADER: Final = Struct("<8sQ").pack(b"RKVAPPLY", VERSION)
+_INDEX: Final = Struct("<Q")
+_STEP: Final = Struct("<Qqq")
+_PROMISE: Final = Struct("<QQQqq")
+_STARTED_AT: Final = len(_HEADER)
+_FINISHED_AT: Final = _STARTED_AT + _INDEX.size
+_STEP_AT: Final = _FINISHED_AT + _INDEX.size
+_PROMISE_AT: Final = _STEP_AT + _STEP.size
+EMPTY: Final = _HEADER.ljust(_PROMISE_AT + _PROMISE.size, b"\0")
+
+
+class Promise(NamedTuple):
+    """This replica reported that ``entry`` of ``term`` fails at (``group``, ``command``) after ``aborts`` aborts."""
+
+    entry: int
+    term: int
+    aborts: int
+    group: int
+    command: int
+
+
+class ApplyProgress:
+    """Reads and writes the fields in ``buffer``; ``sync`` makes them durable. By default they are kept in memory."""
+
+    def __init__(self, buffer: bytearray | mmap.mmap | None = None, sync: Callable[[], object] = lambda: None) -> None:
+        self._buffer = bytearray(EMPTY) if buffer is None else buffer
+        self.sync = sync
+        self.finished: int = _INDEX.unpack_from(self._buffer, _FINISHED_AT)[0]
+        """The highest entry that this replica has ever applied."""
+
+    @classmethod
+    def open(cls, directory: str) -> Self:
+        """Map the file in ``directory``. One that is missing or unreadable starts empty. Raises OSError."""
+        with os.fdopen(os.open(Path(directory) / FILE_NAME, os.O_RDWR | os.O_CREAT, 0o600), "r+b", 0) as file:
+            found = file.read(len(EMPTY))
+            if len(found) < len(EMPTY) or not found.startswith(_HEADER):
+                os.pwrite(file.fileno(), EMPTY, 0)
+                os.fsync(file.fileno())
+                OsFiles().fsync_dir(directory)
+            mapped = mmap.mmap(file.fileno(), len(EMPTY))
+        return cls(mapped, mapped.flush)
+
+    def start(self, index: int) -> None:
+        """Entry ``index`` is about to be applied. Zero means that no entry is being applied."""
+        _INDEX.pack_into(self._buffer, _STARTED_AT, index)
+
+    def finish(self, index: int) -> None:
+        """Entry ``index`` was applied."""
+        if index > self.finished:
+            self.finished = index
+            _INDEX.pack_into(self._buffer, _FINISHED_AT, index)
+
+    def step(self, index: int, group: int, command: int) -> None:
+        """Entry ``index`` is being applied one command at a time, and this command runs next."""
+        _STEP.pack_into(self._buffer, _STEP_AT, index, group, command)
+
+    def interrupted(self) -> tuple[int, tuple[int, int] | None]:
+        """The entry that the last process died in while applying it for the first time (0: none), and where, if known."""
+        (started,) = _INDEX.unpack_from(self._buffer, _STARTED_AT)
+        if started <= self.finished:
+            return 0, None
+        stepped, group, command = _STEP.unpack_from(self._buffer, _STEP_AT)
+        return started, (group, command) if stepped == started else None
+
+    @property
+    def promise(self) -> Promise:
+        """The latest promise; its entry is 0 if there never was one."""
+        return Promise(*_PROMISE.unpack_from(self._buffer, _PROMISE_AT))
+
+    def make_promise(self, promise: Promise) -> None:
+        """Record ``promise`` durably. Raises OSError."""
+        _PROMISE.pack_into(self._buffer, _PROMISE_AT, *promise)
+        self.sync()

@@ -1,0 +1,359 @@
+"""Recovery from a committed entry that cannot be applied.
+
+A replica whose apply raises discards its half-changed state and pauses apply. It keeps replicating and voting, and
+sends an :class:`ApplyStatus` to the other members until one of two things happens:
+
+* Another replica has applied the entry. That result stands, and this replica is repaired from the other's snapshot.
+* Every voter reports the failure. The leader commits an abort record, and each replica rebuilds its state and applies
+  the entry with an error in place of the failing command.
+
+A failure that may be local (MemoryError, OSError, a killed process), or whose command is not known, is first retried
+once from a rebuilt state, one command at a time.
+
+An abort must never undo an acknowledged write. Two rules ensure that:
+
+* A report is a durable promise not to try the entry again, even after a restart. Otherwise a replica could apply the
+  entry and acknowledge it while the leader acts on its earlier report.
+* A replica that has applied the entry before, and now fails while replaying it, says so. The leader then leaves the
+  decision to an operator.
+
+Caveats. The leader does not wait for a learner that is unreachable, and an operator can abort without a voter. If such
+a replica did apply the entry, it notices at the abort record and is repaired from the others.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Final
+
+from persistence.apply_progress import ApplyProgress, Promise
+from persistence.errors import CorruptSnapshotError, SnapshotError
+from raftkv.consensus.aborts import ABORT, AbortRecord, Aborts
+from raftkv.consensus.compaction import Retention
+from raftkv.consensus.core import Core
+from raftkv.consensus.journal import NOTHING_KEPT
+from raftkv.consensus.leadership import Transfer
+from raftkv.consensus.messages import ApplyStatus
+from raftkv.consensus.rebuild import Machine, rebuild
+from raftkv.consensus.replication import Replication
+from raftkv.consensus.snapshot_receiver import Staged
+from raftkv.consensus.snapshots import Snapshots
+from raftkv.consensus.state_repair import StateRepair
+from raftkv.errors import HOUSEKEEPING, WHOLE_GROUP, ApplyFailedError, CommandError, InvariantError, Position
+from raftkv.replicator import Applied
+
+RELEASE_SLOTS: Final = 512
+"""Slots of the discarded state that are freed in one tick."""
+HAND_OVER_INTERVAL_S: Final = 1.0
+REBUILD_RETRY_S: Final = 5.0
+
+
+class ApplyPausedError(Exception):
+    """The entry was not applied. It is offered again when apply resumes."""
+
+
+def _ignore(*_: object) -> None:
+    return None
+
+
+class ApplyRecovery:
+    """Applies entries to the state machine of one replica, and recovers when that fails."""
+
+    def __init__(
+        self,
+        core: Core,
+        machine: Machine,
+        progress: ApplyProgress,
+        snapshots: Snapshots,
+        retention: Retention,
+        replication: Replication,
+        transfer: Transfer,
+        repair: StateRepair,
+        propose: Callable[[bytes, Applied], None],
+    ) -> None:
+        self._core = core
+        self._machine = machine
+        self._progress = progress
+        self._snapshots = snapshots
+        self._replication = replication
+        self._transfer = transfer
+        self._repair = repair
+        self._propose = propose
+        self.on_failure: Callable[[ApplyFailedError], None] = _ignore
+        """Called for each exception in apply."""
+        self.on_event: Callable[[str, int], object] = _ignore
+        """Called with a step of the recovery and the index of the entry."""
+        self.understands: Callable[[str], bool] = lambda _peer: True
+        """Whether a peer knows :class:`ApplyStatus`. An older node would drop the link."""
+        self.aborts = Aborts()
+        self.aborts.add_all(core.log.beginning_with(ABORT, snapshots.index + 1))
+        self.paused_at = 0
+        """The entry at which this object has paused apply, or 0."""
+        self._failure: Promise | None = None
+        """What this replica reports about that entry, once retrying is over."""
+        self._suspect, self._died_at = progress.interrupted()
+        """The entry to apply one command at a time, and where a process died while doing so."""
+        self._promised = progress.promise
+        self._is_discarded = False
+        self._garbage: Staged | None = None
+        self._rebuild: Iterator[None] | None = None
+        self._rebuild_from = NOTHING_KEPT
+        self._rebuild_at = 0.0
+        """When to try again, once a rebuild has failed."""
+        self._statuses: dict[str, ApplyStatus] = {}
+        self._send_at = self._hand_over_at = 0.0
+        repair.on_repaired.append(lambda _source, _index: self._resume())
+        retention.hold("rebuild", lambda: self._rebuild_from, NOTHING_KEPT)
+
+    def close(self) -> None:
+        """Make it durable how far this replica has applied."""
+        with suppress(OSError):  # the log reports a disk that fails
+            self._progress.sync()
+
+    # ------------------------------------------------------------ applying
+    def apply(self, index: int, entry: bytes) -> object:
+        """Apply a committed entry and return its result. Raises ApplyPausedError."""
+        progress = self._progress
+        try:
+            if index in self.aborts.by_entry or index in (self._suspect, self._promised.entry):
+                return self._apply_stepwise(index, entry)
+            progress.start(index)
+            result = self._machine.apply(index, entry)
+        except ApplyFailedError as error:
+            self._on_exception(error)
+            raise ApplyPausedError from None
+        except InvariantError:
+            progress.start(0)  # the node halts; a restart must not take that for a crash in this entry
+            raise
+        progress.finish(index)
+        return result
+
+    def _apply_stepwise(self, index: int, entry: bytes) -> object:
+        aborted = self.aborts.positions(index)
+        if self.aborts.last_record(index) > self._core.committed:
+            self._pause(index, "waiting for its abort record to be committed")
+            raise ApplyPausedError
+        died_at = self._died_at if index == self._suspect else None
+        if self._promised[:3] == (index, self._core.log.term_at(index), len(aborted)):
+            died_at = Position(*self._promised[3:])
+        elif died_at is not None:
+            self.on_event("the process died twice while applying an entry", index)
+        if died_at is not None:
+            self._report(index, Position(*died_at))
+            raise ApplyPausedError
+        self._suspect = index
+        self._progress.start(index)
+        result = self._machine.apply(index, entry, aborted, lambda position: self._progress.step(index, *position))
+        self._progress.finish(index)
+        self._progress.sync()  # or a power cut could leave a file that says the process died here
+        self._suspect = 0
+        return result
+
+    def apply_abort(self, index: int, payload: bytes) -> None:
+        """Apply a committed abort record. Raises ApplyPausedError if this replica applied the aborted command."""
+        entry = AbortRecord.decode(payload).entry
+        if not self._machine.confirm_abort(entry):
+            sources = [peer for peer in self._core.others if self.understands(peer)]
+            self._repair.start(sources, index, f"entry {entry} was applied here, but the cluster aborted a part of it")
+            raise ApplyPausedError
+        self._core.count("aborts_applied")
+        self.on_event("a command that could not be applied was aborted", entry)
+        self._snapshots.request()  # shortens the next rebuild
+
+    def _on_exception(self, error: ApplyFailedError) -> None:
+        index = error.index
+        self._core.count("apply_failures")
+        self._progress.start(0)
+        self._pause(index, "it raised an exception; retrying")
+        self._is_discarded = self._core.state_invalid = True
+        self._garbage = self._machine.discard()
+        self.on_failure(error)
+        if error.position is not None and (index == self._suspect or not error.may_be_local):
+            self._report(index, error.position)
+        else:
+            self._suspect = index
+
+    def _report(self, index: int, position: Position) -> None:
+        """Give up on the entry, and leave the decision to the cluster."""
+        aborted = self.aborts.positions(index)
+        # If skipping the command did not help, the fault is in the code around it.
+        wider = (position, Position(position.group, WHOLE_GROUP), HOUSEKEEPING)
+        found = next((one for one in wider if one not in aborted), None)
+        if found is None:
+            raise InvariantError(f"entry {index} fails although {position} is aborted")
+        self._suspect, self._died_at = 0, None
+        self._failure = Promise(index, self._core.log.term_at(index) or 0, len(aborted), *found)
+        self._progress.start(0)
+        if index > self._progress.finished:
+            self._progress.make_promise(self._failure)
+            self._promised = self._failure
+            self._pause(index, f"it failed at {found}")
+        else:
+            self._pause(index, f"it failed at {found}, although this replica has applied it before")
+        self.on_event(self._core.apply_paused, index)
+
+    def _pause(self, index: int, reason: str) -> None:
+        self.paused_at = index
+        self._core.apply_paused = f"apply is paused at entry {index}: {reason}"
+        self._core.changed = True
+        self._send_at = 0.0
+
+    # ------------------------------------------------------------ recovering
+    @property
+    def has_more_to_do(self) -> bool:
+        """Whether the next tick should come at once."""
+        return self._garbage is not None or self._rebuild is not None
+
+    def tick(self) -> None:
+        """Take the next step of a recovery."""
+        core = self._core
+        if self._garbage is not None and not self._garbage.release(RELEASE_SLOTS):
+            self._garbage = None
+        if 0 < self.paused_at <= core.applied:
+            self._resume()  # the leader's snapshot has replaced the state
+        if not core.apply_paused:
+            return
+        self._send_status()
+        self._hand_over()
+        if not self.paused_at or self.aborts.last_record(self.paused_at) > core.committed:
+            return
+        if not self._is_undecided():
+            if self._restore():
+                self._resume()
+        elif not self._repair_if_possible():
+            if core.is_leader and not self._holdouts() and self.paused_at > self._progress.finished:
+                self._abort(_ignore)
+            # A valid state can be backed up, and can repair a replica that failed at an earlier entry.
+            if not self._repair.active:
+                self._restore()
+
+    def _is_undecided(self) -> bool:
+        """Whether this replica reports a failure for which its log has no abort record yet."""
+        return self._failure is not None and self._failure.aborts == len(self.aborts.positions(self.paused_at))
+
+    def _repair_if_possible(self) -> bool:
+        sources = self._applied_by()
+        if sources:
+            self._rebuild = None
+            self._repair.start(sources, self.paused_at, self._core.apply_paused)
+        return bool(sources)
+
+    def _applied_by(self) -> list[str]:
+        """The reachable members that have applied the entry, or that are as far as this replica if it has no failure."""
+        needed = self.paused_at or self._core.applied
+        return [
+            peer
+            for peer in self._core.others
+            if (status := self._statuses.get(peer)) is not None
+            and status.applied >= needed
+            and status.valid
+            and self._replication.is_alive(peer)
+        ]
+
+    def _agreeing(self) -> dict[str, ApplyStatus]:
+        """The members that report the same entry after the same number of aborts."""
+        assert self._failure is not None
+        same = (self._failure.entry, self._failure.aborts)
+        return {peer: one for peer, one in self._statuses.items() if (one.failed_entry, one.aborts) == same}
+
+    def _holdouts(self) -> list[str]:
+        """The members that stand against an automatic abort."""
+        core, agreeing = self._core, self._agreeing()
+        asked = [peer for peer in core.learners if self._replication.is_alive(peer) and self.understands(peer)]
+        return [peer for peer in (*core.peers, *asked) if peer not in agreeing or agreeing[peer].applied_before]
+
+    def _abort(self, done: Applied) -> None:
+        # No replica has applied the entry, so any position is safe. They differ when memory runs out.
+        assert self._failure is not None
+        positions = [
+            Position(*self._failure[3:]),
+            *(Position(one.group, one.command) for one in self._agreeing().values()),
+        ]
+        ((position, _),) = Counter(sorted(positions)).most_common(1)
+        self._propose(AbortRecord(self.paused_at, position).encode(), done)
+
+    def force_abort(self, index: int, done: Applied) -> None:
+        """On the leader: abort entry ``index`` without waiting for all voters. ``done`` is called when that is applied."""
+        if self.paused_at != index or not self._is_undecided():
+            state = self._core.apply_paused or "apply is not paused"
+            done(None, CommandError(f"entry {index} is not waiting for a decision ({state}); nothing was done"))
+        elif applied := self._applied_by():
+            done(None, CommandError(f"entry {index} was applied by {', '.join(applied)}, so it cannot be aborted"))
+        else:
+            self._abort(done)
+
+    def _restore(self) -> bool:
+        """Take one step back to the state before the entry. True once that is reached."""
+        core, snapshots = self._core, self._snapshots
+        if self._garbage is not None:
+            return False  # memory may be short, so the old state goes first
+        if self._rebuild_at and (self._repair_if_possible() or core.monotonic() < self._rebuild_at):
+            return False
+        self._repair.cancel()
+        if self._is_discarded:
+            if self._rebuild is None:
+                self._rebuild_from = max(1, snapshots.index)
+                entries = range(snapshots.index + 1, core.applied + 1)
+                self._rebuild = rebuild(self._machine, snapshots.read_newest(), core.log, entries, self.aborts)
+                core.count("rebuilds")
+            try:
+                for _ in self._rebuild:
+                    return False
+            except (ApplyFailedError, SnapshotError, CorruptSnapshotError, MemoryError, OSError) as error:
+                self._rebuild, self._rebuild_at = None, core.monotonic() + REBUILD_RETRY_S
+                self._pause(self.paused_at, f"the state before it cannot be rebuilt ({error!r})")
+                self.on_event(core.apply_paused, self.paused_at)
+                return False
+        self._rebuild, self._rebuild_at = None, 0.0
+        self._is_discarded = core.state_invalid = False
+        return True
+
+    def _resume(self) -> None:
+        self.on_event("apply resumed", self._core.applied + 1)
+        self.paused_at, self._failure, self._is_discarded = 0, None, False
+        self._rebuild, self._rebuild_from, self._rebuild_at = None, NOTHING_KEPT, 0.0
+        if not self._repair.active:
+            self._core.apply_paused, self._core.state_invalid = "", False
+        self._core.changed = True
+
+    def _hand_over(self) -> None:
+        """A paused leader answers no client, so a voter that can apply should lead."""
+        core = self._core
+        if not core.is_leader or self._transfer.target or core.monotonic() < self._hand_over_at:
+            return
+        if self.aborts.last_record(self.paused_at):
+            return  # this replica is about to resume, and has the clients' replies
+        if successors := [
+            peer for peer in self._applied_by() if peer in core.peers and not self._statuses[peer].paused
+        ]:
+            self._hand_over_at = core.monotonic() + HAND_OVER_INTERVAL_S
+            self._transfer.start(successors[0], _ignore)
+
+    # ------------------------------------------------------------ messages
+    def _status(self) -> ApplyStatus:
+        core = self._core
+        entry, _, aborts, group, command = self._failure or (0, 0, 0, 0, 0)
+        before = 0 < entry <= self._progress.finished
+        return ApplyStatus(
+            core.applied, bool(core.apply_paused), not core.state_invalid, entry, aborts, group, command, before
+        )
+
+    def _send_status(self) -> None:
+        core = self._core
+        if core.monotonic() >= self._send_at:
+            self._send_at = core.monotonic() + core.timing.heartbeat_s
+            for peer in filter(self.understands, core.others):
+                core.wire.send(peer, self._status())
+
+    def on_status(self, peer: str, status: ApplyStatus) -> None:
+        """Note a member's status. A paused member is answered, unless this replica is sending its own anyway."""
+        self._statuses[peer] = status
+        if status.paused and not self._core.apply_paused:
+            self._core.wire.send(peer, self._status())
+
+    @property
+    def waiting_for(self) -> list[str]:
+        """The members whose report is missing for an automatic abort, or who have applied the entry before."""
+        return self._holdouts() if self._is_undecided() else []

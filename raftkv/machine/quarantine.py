@@ -1,0 +1,160 @@
+"""Commands that are refused for a while because a command like them had to be aborted.
+
+Every abort pauses the cluster, so a client that repeats its command must not cause another one. Each abort counts as a
+strike against the exact command and against ever wider classes of it. A class is refused once it has enough strikes:
+
+==============================================  =======
+class                                           strikes
+==============================================  =======
+the same words                                  1
+the same command (and script) on the same keys  2
+the same command (and script)                   3
+the same command with any script                4
+==============================================  =======
+
+The quarantine is replicated state, because the repeated commands may already be in the log.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+from xxhash import xxh3_64, xxh3_64_intdigest
+
+from raftkv.access.scripts import SCRIPTS, unwrapped
+from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.errors import CommandError, InvariantError
+from raftkv.machine.batch import Group
+from raftkv.machine.parts import order
+from raftkv.protocol.replies import Reply
+from raftkv.store.keyspace import Keyspace
+
+QUARANTINE: Final = b"quarantine"
+DURATION_MS: Final = 5 * 60 * 1000
+"""How long after its last strike a class is forgotten."""
+CLASSES: Final = ("same arguments", "same keys", "any arguments", "any script")
+"""The class at index ``n`` is refused from ``n + 1`` strikes on."""
+NAME_BYTES_MAX: Final = 64
+
+
+class Strikes(msgspec.Struct, array_like=True):
+    """The aborts counted against one class of commands."""
+
+    name: bytes
+    width: int
+    """Index into CLASSES."""
+    count: int = 0
+    until_ms: int = 0
+
+    @property
+    def refuses(self) -> bool:
+        return self.count > self.width
+
+
+def clearing() -> Group:
+    """The group that ends the quarantine of all commands. Its result is the number of classes that were refused."""
+    return order(QUARANTINE, b"CLEAR")
+
+
+class Quarantine:
+    """Implements :class:`raftkv.machine.parts.Part`."""
+
+    def __init__(self) -> None:
+        self.strikes: dict[int, Strikes] = {}
+        """By the hash of the class."""
+        self._unconfirmed: dict[int, int] = {}
+        """By entry: the aborts that this state has honoured, and whose records it has not reached yet."""
+        self._names: re.Pattern[bytes] | None = None
+        self.sum = 0
+
+    def strike(self, argv: Argv, now_ms: int) -> None:
+        """Count the abort of ``argv``."""
+        name, hashes = _classes(argv)
+        for width, key in enumerate(hashes):
+            one = self.strikes.setdefault(key, Strikes(name, width))
+            one.count += 1
+            one.until_ms = now_ms + DURATION_MS
+        self._changed()
+
+    def refuses(self, argv: Argv) -> bool:
+        """Whether ``argv`` is in quarantine."""
+        return bool(self.strikes) and any(
+            key in self.strikes and self.strikes[key].refuses for key in _classes(argv)[1]
+        )
+
+    def may_concern(self, entry: bytes) -> bool:
+        """False if ``entry`` certainly holds no command in quarantine, so that it can take the fast path."""
+        return self._names is not None and self._names.search(entry) is not None
+
+    def collect(self, now_ms: int) -> None:
+        """Forget the classes whose time is over."""
+        if (due := self.next_expiry_ms) is not None and due <= now_ms:
+            self.strikes = {key: one for key, one in self.strikes.items() if one.until_ms > now_ms}
+            self._changed()
+
+    @property
+    def next_expiry_ms(self) -> int | None:
+        return min((one.until_ms for one in self.strikes.values()), default=None)
+
+    def expect_records(self, index: int, count: int) -> None:
+        """Entry ``index`` was applied with ``count`` aborts, whose records come later in the log."""
+        self._unconfirmed[index] = count
+        self._changed()
+
+    def confirm(self, index: int) -> bool:
+        """Take note of an abort record for entry ``index``. False if it was not expected."""
+        left = self._unconfirmed.pop(index, 0)
+        if left > 1:
+            self._unconfirmed[index] = left - 1
+        self._changed()
+        return left > 0
+
+    def _changed(self) -> None:
+        names = {one.name for one in self.strikes.values()}
+        self._names = re.compile(b"|".join(map(re.escape, sorted(names))), re.IGNORECASE) if names else None
+        packed = self.packed()
+        self.sum = xxh3_64_intdigest(packed) if packed else 0
+
+    def apply(self, _context: Context, words: Argv) -> Reply:
+        if words != [b"CLEAR"]:
+            raise CommandError("the quarantine can only be cleared")
+        refused = sum(one.refuses for one in self.strikes.values())
+        self.strikes = {}
+        self._changed()
+        return refused
+
+    def packed(self) -> bytes:
+        return msgspec.msgpack.encode((self.strikes, self._unconfirmed)) if self.strikes or self._unconfirmed else b""
+
+    def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
+        try:
+            self.strikes, self._unconfirmed = (
+                msgspec.msgpack.decode(packed, type=tuple[dict[int, Strikes], dict[int, int]]) if packed else ({}, {})
+            )
+        except msgspec.DecodeError as error:
+            raise InvariantError(f"the quarantine in a snapshot is damaged: {error}") from error
+        self._changed()
+
+
+def _classes(argv: Argv) -> tuple[bytes, list[int]]:
+    """The name of a command, and the hashes of its classes from the narrowest to the widest."""
+    argv = unwrapped(argv)
+    name = argv[0][:NAME_BYTES_MAX].upper()
+    script = argv[1:2] if name in SCRIPTS else []
+    try:
+        keys = lookup(argv).keys_of(argv)
+    except Exception:  # noqa: BLE001 -- the bug that is being contained may be in the code that finds the keys
+        keys = []
+    classes = [argv[1:], script + keys, script, *([[]] if script else [])]
+    return name, [_hash(width, [name, *words]) for width, words in enumerate(classes)]
+
+
+def _hash(width: int, words: Sequence[bytes]) -> int:
+    hasher = xxh3_64(seed=width)
+    for word in words:
+        hasher.update(b"%d:" % len(word))
+        hasher.update(word)
+    return hasher.intdigest()

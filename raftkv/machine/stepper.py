@@ -1,0 +1,88 @@
+"""Applying an entry one command at a time: to find the command that fails, and to skip aborted ones.
+
+Without a stepper, commands run in bulk and nothing counts them. Both ways give the same state and replies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from raftkv.commands.registry import Argv
+from raftkv.errors import HOUSEKEEPING, WHOLE_GROUP, AbortedError, InvariantError, Position
+from raftkv.machine.batch import ORDER, WAITING, Group, commands_in
+from raftkv.machine.quarantine import DURATION_MS, Quarantine
+
+HOUSEKEEPING_COMMAND: Final[Argv] = [b"(EXPIRY)"]
+"""Stands in the quarantine for the work that every entry does apart from its commands."""
+_REQUESTS: Final = frozenset({WAITING, ORDER})
+"""Kinds of groups that a client can cause again and again. Their last command stands for them in the quarantine."""
+
+# Sessions store these replies, so the texts are part of what the log means.
+ABORTED: Final = "the command failed on every replica and was aborted; it had no effect. The server log has the cause"
+QUARANTINED: Final = (
+    f"the command was not executed, because one like it was aborted in the last {DURATION_MS // 60_000} minutes. "
+    "See RAFT.QUARANTINE"
+)
+
+
+class Stepper:
+    """Tracks the position within one entry, and decides whether the command there may run."""
+
+    def __init__(
+        self,
+        quarantine: Quarantine,
+        now_ms: int,
+        aborted: Sequence[Position],
+        on_step: Callable[[Position], None] | None,
+    ) -> None:
+        """``on_step`` is called with each position before its command runs."""
+        self._quarantine = quarantine
+        self._now_ms = now_ms
+        self._aborted = aborted
+        self._on_step = on_step
+        self.position = HOUSEKEEPING
+        self._first = self._next = 0
+
+    def admit_housekeeping(self) -> bool:
+        """Whether keys, sessions and blocked clients may be expired in this entry."""
+        self.move_to(HOUSEKEEPING)
+        return self._refusal([(HOUSEKEEPING, HOUSEKEEPING_COMMAND)]) is None
+
+    def admit_group(self, ordinal: int, group: Group) -> AbortedError | None:
+        """Begin a group; the error if it is skipped as a whole."""
+        self._next = 0
+        self.move_to(Position(ordinal, WHOLE_GROUP))
+        if group.kind not in _REQUESTS:
+            return self._refusal([(self.position, None)])
+        try:
+            command = commands_in(group)[-1]
+        except (InvariantError, IndexError):
+            command = None  # applying the group fails, unless it is aborted
+        return self._refusal([(self.position, command)])
+
+    def admit(self, commands: Sequence[Argv]) -> AbortedError | None:
+        """Begin the next command of the group, or all commands of a transaction; the error if they are skipped."""
+        group, self._first = self.position.group, self._next
+        self._next += len(commands)
+        self.enter(0)
+        return self._refusal([(Position(group, at), argv) for at, argv in enumerate(commands, self._first)])
+
+    def enter(self, offset: int) -> None:
+        """The command at ``offset`` among those last admitted runs next."""
+        self.move_to(Position(self.position.group, self._first + offset))
+
+    def move_to(self, position: Position) -> None:
+        self.position = position
+        if self._on_step is not None:
+            self._on_step(position)
+
+    def _refusal(self, commands: Sequence[tuple[Position, Argv | None]]) -> AbortedError | None:
+        for position, argv in commands:
+            if position in self._aborted:
+                if argv is not None:
+                    self._quarantine.strike(argv, self._now_ms)
+                return AbortedError(ABORTED)
+        if any(argv is not None and self._quarantine.refuses(argv) for _, argv in commands):
+            return AbortedError(QUARANTINED)
+        return None
