@@ -36,6 +36,8 @@ class Home:
         """The epoch of the connection that each node has made to this one."""
         self.pubsub = PubSub(Others(self, lambda: self._inbound, member.later))
         member.machine.publish = self.pubsub.published_here
+        member.replica.on_applied = lambda _seconds: self.pubsub.deliver_held()
+        member.replica.apply_recovery.on_failure = lambda _error: self.pubsub.held.clear()
         tick = partial(self._order, tick_group(), _forget)
         self.waiters = Waiters(
             _home_of(member), self._order, tick, member.later, member.monotonic, request_s=member.timing.request_s

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftkv.commands.registry import TABLE, Argv, Context, lookup
-from raftkv.errors import CommandError, InvariantError, OutOfMemoryError
+from raftkv.errors import CommandError, InvariantError, OutOfMemoryError, UnknownOutcomeError
 from raftkv.fast import parse
 from raftkv.machine.alarms import first_denied, takes_space
 from raftkv.machine.answers import Answered, Apart, Asker, encoded
@@ -59,6 +59,7 @@ class Runner:
         """Gives what a command has brought to clients that wait for it, before the next one runs; None: nobody waits."""
         self.stepper: Stepper | None = None
         """Set while an entry is applied one command at a time."""
+        self.on_reply_error: Callable[[Exception], None] | None = None
         self.failed: Argv | None = None
         """The outermost command that last raised anything but a CommandError."""
 
@@ -188,7 +189,7 @@ class Runner:
             count -= len(commands)
             replies = self.run(context, commands)
             if proto:
-                answered = encoded(commands, replies, proto, room - size)
+                answered = self._encoded(commands, replies, proto, room - size, writes=writes)
                 parts.append(answered.replies)
                 size += answered.size
                 misses += answered.misses
@@ -233,4 +234,17 @@ class Runner:
             return self.run(context, parsed or [])
         if parsed is None or (len(parsed) > FEW and not _SCRIPTS.issuperset([argv[0] for argv in parsed])):
             return self.answer(context, asker.raw, asker.count, asker.proto, asker.room, writes=writes)
-        return encoded(parsed, self.run(context, parsed), asker.proto, asker.room)
+        return self._encoded(parsed, self.run(context, parsed), asker.proto, asker.room, writes=writes)
+
+    def _encoded(
+        self, commands: Sequence[Argv], replies: list[Reply], proto: int, room: int, *, writes: bool
+    ) -> Answered:
+        """Only the client's node encodes replies, and the state is sound if that fails. So it is no failure of apply."""
+        try:
+            return encoded(commands, replies, proto, room)
+        except Exception as error:
+            if not writes or self.on_reply_error is None:
+                raise
+            self.on_reply_error(error)
+        lost = UnknownOutcomeError("internal error: the command was executed, but its reply could not be encoded")
+        return encoded(commands, [lost] * len(commands), proto, room)

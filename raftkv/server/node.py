@@ -189,6 +189,7 @@ class ServerNode:
         raft.replica.on_applied = self._on_applied
         raft.replica.apply_recovery.on_failure = self._on_apply_failure
         raft.replica.apply_recovery.understands = lambda peer: raft.supports(peer, V4)
+        machine.runner.on_reply_error = partial(internal_errors.report, "reply")
         machine.audit.on_digest = self._on_digest
         raft.links.on_application = self._on_application
         raft.links.routes = self.settings.peer_routes

@@ -29,6 +29,7 @@ import persistence.snapshot_file
 import raftkv.eventual.saved
 import raftkv.machine.batch
 import raftkv.store.dump
+from persistence import apply_progress
 from persistence.backup import Backup, Origin, save_backup
 from persistence.directory import DataDirectory
 from persistence.entries import Archived, EntriesWriter, read_entries
@@ -40,7 +41,9 @@ from persistence.wal import Log, LogOptions
 from raftkv.access.rules import line_of
 from raftkv.access.users import Selector, User
 from raftkv.commands.registry import Context
+from raftkv.consensus import aborts
 from raftkv.consensus.configuration import Configuration, Member, wrap
+from raftkv.errors import Position
 from raftkv.eventual.operations import encode
 from raftkv.eventual.runner import EventualRunner
 from raftkv.eventual.saved import dump, entry_of, load, replay
@@ -348,6 +351,21 @@ def _plain(value: Any) -> Any:
     return value if isinstance(value, bytes) else list(value.items()) if hasattr(value, "items") else list(value)
 
 
+def write_progress(path: Path) -> None:
+    content = bytearray(apply_progress.EMPTY)
+    progress = apply_progress.ApplyProgress(content)
+    progress.finish(6)
+    progress.start(7)
+    progress.step(7, 1, -1)
+    progress.make_promise(apply_progress.Promise(5, 3, 1, 0, 2))
+    path.write_bytes(content)
+
+
+def read_progress(path: Path) -> Any:
+    progress = apply_progress.ApplyProgress(bytearray(path.read_bytes()))
+    return {"finished": progress.finished, "interrupted": progress.interrupted(), "promise": progress.promise._asdict()}
+
+
 READERS = {
     "eventual": read_eventual,
     "users": lambda path: _users(files.read_copy(path)),
@@ -356,6 +374,8 @@ READERS = {
     "identity": read_identity,
     "backup": read_backup,
     "entries": read_archived,
+    "abort": lambda path: explain(path.read_bytes(), 9),
+    "progress": read_progress,
     "batch": lambda path: explain(path.read_bytes(), 1),
 }
 """By the first word of a golden file's name."""
@@ -403,6 +423,8 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"entries-{persistence.entries.FORMAT_VERSION}", write_entries
     for version in range(1, raftkv.machine.batch.VERSION + 1):
         yield f"batch-{version}", lambda path, one=version: write_batch(path, one)
+    yield f"abort-{aborts.VERSION}", lambda path: path.write_bytes(aborts.AbortRecord(7, Position(1, 2)).encode())
+    yield f"progress-{apply_progress.VERSION}", write_progress
     yield f"eventual-{raftkv.eventual.saved.VERSION}", write_eventual
 
 

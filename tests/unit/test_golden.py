@@ -9,11 +9,13 @@ from typing import Any
 
 import pytest
 
+import persistence.apply_progress
 import persistence.backup
 import persistence.directory
 import persistence.entries
 import persistence.segment
 import persistence.snapshot_file
+import raftkv.consensus.aborts
 import raftkv.eventual.saved
 import raftkv.machine.batch
 import raftkv.machine.image
@@ -70,6 +72,8 @@ def test_an_old_log_is_gone_on_with(name, tmp_path):
         ("backup-{}", persistence.backup.FORMAT_VERSION),
         ("entries-{}", persistence.entries.FORMAT_VERSION),
         ("batch-{}", raftkv.machine.batch.VERSION),
+        ("abort-{}", raftkv.consensus.aborts.VERSION),
+        ("progress-{}", persistence.apply_progress.VERSION),
         ("eventual-{}", raftkv.eventual.saved.VERSION),
     ],
 )

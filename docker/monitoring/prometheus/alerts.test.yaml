@@ -157,6 +157,16 @@ tests:
         exp_samples: [{labels: '{alertname="RaftkvInternalError", instance="n1", where="read"}', value: 1}]
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: []}
 
+  - name: one replica recovers from a failed apply at once, and another stays paused
+    interval: 30s
+    input_series:
+      - {series: 'raftkv_raft_apply_paused{job="raftkv", instance="n1"}', values: 0 1 0x8}
+      - {series: 'raftkv_raft_apply_paused{job="raftkv", instance="n2"}', values: 0 1x9}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{alertname="RaftkvApplyPaused", instance="n2"}', value: 1}]
+
   - name: a store is full, and a cache is as full as it should be
     interval: 1m
     input_series:

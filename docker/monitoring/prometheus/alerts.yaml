@@ -41,6 +41,14 @@ groups:
           summary: "{{ $labels.instance }} of {{ $labels.job }} stopped serving"
           remedy: "Its /health and its log say why, and what to do."
 
+      - alert: RaftkvApplyPaused
+        expr: raftkv_raft_apply_paused == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} applies no log entries"
+          remedy: "RAFT.STATUS apply_paused waiting_for says why. Follow the runbook in docs/failed-apply.md."
+
       - alert: RaftkvInternalError
         expr: increase(raftkv_internal_errors_total[15m]) > 0
         labels: {severity: warning}
