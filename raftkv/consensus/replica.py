@@ -440,11 +440,13 @@ class Replica:
         except ApplyPausedError:
             return False
         pending = self._pending
-        while pending and pending[0].index <= index:
+        term = (self.core.log.term_at(index) or 0) if pending else 0
+        # Terms never decrease along the log, so no proposal of an earlier term can be committed after this entry.
+        while pending and (pending[0].index <= index or pending[0].term < term):
             one = pending.popleft()
-            if one.index == index and one.term == self.core.log.term_at(index):
+            if one.index == index and one.term == term:
                 self._finished.append((one.done, result, None))
-            elif one.index == index:
+            elif one.index >= index:
                 self._fail(one, Cause.OVERWRITTEN)
             else:
                 self._fail(one, Cause.COVERED)

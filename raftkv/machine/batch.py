@@ -18,6 +18,8 @@ ALARM      none: the RESP bytes are one command, see :mod:`raftkv.machine.alarms
 MODES      none: the RESP bytes are one command, see :mod:`raftkv.machine.modes`
 WAITING    none: the RESP bytes are one command or two, see :mod:`raftkv.machine.waiting`
 ORDER      none: the RESP bytes are one command, see :mod:`raftkv.machine.parts`
+FORWARDED  u64 origin | u64 sequence | u64 previous. Groups take the place of the RESP bytes, see
+           :mod:`raftkv.machine.origins`
 =========  =================================================================================
 """
 
@@ -45,6 +47,9 @@ ALARM: Final = 7
 MODES: Final = 8
 WAITING: Final = 9
 ORDER: Final = 10
+FORWARDED: Final = 11
+FORWARDABLE: Final = frozenset({PLAIN, TXN, OPEN, WATCH, TICK, MODES, WAITING, ORDER})
+"""The kinds that a FORWARDED group may hold. An ALARM has to end its entry, which a nested group cannot ensure."""
 
 _ENTRY: Final = struct.Struct("!BBQ")
 _GROUP: Final = struct.Struct("!BBII")
@@ -53,6 +58,7 @@ _WATCH: Final = struct.Struct("!BQI")
 _OPEN: Final = struct.Struct("!Q")
 _RUN: Final = struct.Struct("!16sQQB")
 _DIGEST: Final = struct.Struct("!QQ")
+_FORWARDED: Final = struct.Struct("!QQQ")
 
 SESSION_ID_BYTES: Final = 16
 COMMAND_BYTES_MIN: Final = 10
@@ -90,7 +96,7 @@ class Group(NamedTuple):
     watches: tuple[Watched, ...] = ()
     run: Run | None = None
     numbers: tuple[int, ...] = ()
-    """(ttl_ms,) of OPEN; (index, digest) of DIGEST."""
+    """(ttl_ms,) of OPEN; (index, digest) of DIGEST; (origin, sequence, previous) of FORWARDED."""
 
 
 def header(stamp_ms: int, version: int = 1) -> bytes:
@@ -105,7 +111,7 @@ def plain(database: int, commands: int, chunks: Sequence[bytes]) -> list[bytes]:
 
 def encode_group(group: Group) -> bytes:
     """Any group. ``kind`` is what runs: TXN or PLAIN (RUN is added when ``run`` is set), OPEN, WATCH, TICK, DIGEST,
-    ALARM, MODES, WAITING, ORDER.
+    ALARM, MODES, WAITING, ORDER, FORWARDED.
     """
     head = _encode_head(group)
     kind = group.kind
@@ -126,6 +132,8 @@ def _encode_head(group: Group) -> bytes:
         return _OPEN.pack(*group.numbers)
     if group.kind == DIGEST:
         return _DIGEST.pack(*group.numbers)
+    if group.kind == FORWARDED:
+        return _FORWARDED.pack(*group.numbers)
     return b""
 
 
@@ -143,7 +151,20 @@ def stamp_of(entry: bytes) -> int:
 
 def groups(entry: bytes | memoryview) -> Iterator[Group]:
     """The groups of an entry, in order; their ``data`` are slices of it. Raises InvariantError when it is damaged."""
-    at, end = _ENTRY.size, len(entry)
+    return _groups(entry, _ENTRY.size)
+
+
+def groups_in(forwarded: Group) -> Iterator[Group]:
+    """The groups that a FORWARDED group holds. Raises InvariantError when it is damaged."""
+    for group in _groups(forwarded.data, 0):
+        if group.kind not in FORWARDABLE:
+            msg = f"log entry holds a forwarded group of kind {group.kind}, which no node forwards"
+            raise InvariantError(msg)
+        yield group
+
+
+def _groups(entry: bytes | memoryview, at: int) -> Iterator[Group]:
+    end = len(entry)
     while at < end:
         if at + _GROUP.size > end:
             msg = f"log entry of {end} bytes ends inside the head of a group"
@@ -181,10 +202,13 @@ def _decode(kind: int, database: int, commands: int, body: bytes | memoryview) -
         elif kind == DIGEST:
             numbers = _DIGEST.unpack_from(body, at)
             at += _DIGEST.size
+        elif kind == FORWARDED:
+            numbers = _FORWARDED.unpack_from(body, at)
+            at += _FORWARDED.size
     except struct.error as error:
         msg = f"log entry holds a group of kind {outer} that ends inside its head ({error})"
         raise InvariantError(msg) from error
-    if kind > ORDER:
+    if kind > FORWARDED:
         msg = f"log entry holds a group of unknown kind {kind}: upgrade this node"
         raise InvariantError(msg)
     if run is not None and kind not in {PLAIN, TXN}:

@@ -24,6 +24,7 @@ from raftkv.machine.audit import Audit
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
+    FORWARDED,
     MODES,
     OPEN,
     ORDER,
@@ -43,6 +44,7 @@ from raftkv.machine.image import VERSION, Staging, State, encode_state
 from raftkv.machine.memory import MEMORY, Memory
 from raftkv.machine.modes import become_eventual
 from raftkv.machine.modes import check as modes_of
+from raftkv.machine.origins import ORIGINS, Origins
 from raftkv.machine.parts import Part, addressed
 from raftkv.machine.quarantine import QUARANTINE, Quarantine
 from raftkv.machine.receipts import RECEIPTS, Receipts
@@ -68,7 +70,8 @@ SESSION_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 GroupResult: TypeAlias = object
 """PLAIN: list of replies. TXN: one reply. RUN: (RESP2, RESP3) bytes or an error. OPEN: the id. WATCH, TICK:
 the index. WAITING: the index, or how many it concerned. ALARM: how many came or went.
-MODES: how many databases are eventual, or an error. ORDER: the part's reply."""
+MODES: how many databases are eventual, or an error. ORDER: the part's reply.
+FORWARDED: the results of its groups, or why they were skipped."""
 
 
 def _nothing() -> None:
@@ -112,9 +115,10 @@ class StateMachine:
         self.parts[QUARANTINE] = self.quarantine = Quarantine()
         self._answers_all = answers_all
         self.parts[RECEIPTS] = self.receipts = Receipts(self._run_transaction)
+        self.parts[ORIGINS] = self.origins = Origins(self._run_group)
         self._group: Group | None = None
         self._ordinal = -1
-        """The group being applied, and its place in the entry."""
+        """The group being applied, and its place in the entry. Groups nested in a FORWARDED group count too."""
         self._prepared: dict[int, tuple[bytes, Sequence[Sequence[Asker]]]] = {}
 
     def _note_alarms(self) -> None:
@@ -225,13 +229,17 @@ class StateMachine:
                 if runner.serve is not None:
                     runner.serve(context)
             self.audit.after(self.index, self.waiting.sum + sum([one.sum for one in self.parts.values()]))
+        self.origins.finish()
         return results
 
     def _run_group(self, context: Context, group: Group, askers: Sequence[Asker] | None, answers: bool) -> GroupResult:
         runner = self.runner
         self._group = group
         self._ordinal += 1
-        if runner.stepper is not None and (skipped := runner.stepper.admit_group(self._ordinal, group)) is not None:
+        skipped = None if runner.stepper is None else runner.stepper.admit_group(self._ordinal, group)
+        if group.kind == FORWARDED:  # never skipped as a whole: a later copy of the batch would be applied
+            return self.origins.run(context, group, askers, answers)
+        if skipped is not None:
             return skipped
         if group.kind != PLAIN or group.run is not None or (askers is None and answers):
             return self._apply_group(context, group, commands_in(group), self._ordinal)
@@ -263,7 +271,7 @@ class StateMachine:
         Raises InvariantError for what would stop every replica at the same entry.
         """
         databases = (group.database, *(watched.database for watched in group.watches))
-        if max(databases) >= DATABASES:
+        if max(databases) >= DATABASES or group.kind == FORWARDED:  # only the leader wraps groups
             msg = f"a group of kind {group.kind} for database {max(databases)}"
             raise InvariantError(msg)
         if group.kind == PLAIN and group.run is None:

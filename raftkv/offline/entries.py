@@ -14,6 +14,7 @@ from raftkv.errors import InvariantError
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
+    FORWARDED,
     MODES,
     OPEN,
     ORDER,
@@ -25,6 +26,7 @@ from raftkv.machine.batch import (
     Group,
     commands_in,
     groups,
+    groups_in,
     stamp_of,
 )
 
@@ -46,6 +48,7 @@ _KINDS: Final = {
     MODES: "modes",
     WAITING: "waiting clients",
     ORDER: "order",
+    FORWARDED: "forwarded",
 }
 
 
@@ -104,6 +107,10 @@ def _group(group: Group, *, whole: bool) -> dict[str, Any]:
         shown["ttl_ms"] = group.numbers[0]
     elif group.kind == DIGEST:
         shown |= {"index": group.numbers[0], "digest": f"{group.numbers[1]:016x}"}
+    elif group.kind == FORWARDED:
+        origin, sequence, previous = group.numbers
+        shown |= {"origin": f"{origin:015x}", "sequence": sequence, "previous": previous}
+        shown["groups"] = [_group(one, whole=whole) for one in groups_in(group)]
     if group.kind in {PLAIN, TXN, WATCH, ALARM, MODES, WAITING, ORDER}:
         commands = commands_in(group)
         kept = commands if whole else commands[:COMMANDS_SHOWN]
@@ -141,7 +148,7 @@ def one_line(found: dict[str, Any]) -> str:
     """What :func:`explain` found, in one line."""
     kind = found["entry"]
     if kind == "batch":
-        return f"{found['time']} " + "; ".join(f"{_head(one)}{' | '.join(_commands(one))}" for one in found["groups"])
+        return f"{found['time']} " + "; ".join(f"{_head(one)}{' | '.join(_commands(one))}" for one in _flat(found))
     if kind == "abort":
         return f"abort: entry {found['aborted_index']}, {found['position']}"
     if kind == "configuration":
@@ -154,9 +161,14 @@ def all_lines(found: dict[str, Any]) -> list[str]:
     if found["entry"] != "batch":
         return [one_line(found)]
     lines = [str(found["time"])]
-    for one in found["groups"]:
+    for one in _flat(found):
         lines += [_head(one) + text for text in _commands(one) or [""]]
     return lines
+
+
+def _flat(found: dict[str, Any]) -> list[dict[str, Any]]:
+    """The groups of an entry; each forwarded batch is followed by the groups that it holds."""
+    return [one for group in found["groups"] for one in (group, *group.get("groups", ()))]
 
 
 def _head(group: dict[str, Any]) -> str:
@@ -168,6 +180,8 @@ def _head(group: dict[str, Any]) -> str:
         head += "watching " + ",".join(quoted(one["key"]) for one in group["watched"]) + " "
     if kind == "open session":
         return f"{head}for {group['ttl_ms']} ms"
+    if kind == "forwarded":
+        return f"{head}by {group['origin']} #{group['sequence']} ({len(group['groups'])} groups)"
     if kind == "digest":
         return f"{head}{group['digest']} at {group['index']}"
     return f"{head}db{group['db']} " if "commands" in group else head

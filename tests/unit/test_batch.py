@@ -13,8 +13,8 @@ from raftkv.errors import InvariantError
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
+    FORWARDED,
     OPEN,
-    ORDER,
     PLAIN,
     RUN,
     TICK,
@@ -65,6 +65,7 @@ any_group = st.one_of(
     group(TICK, body=nothing),
     group(ALARM),
     group(DIGEST, body=nothing, numbers=st.tuples(u64, u64)),
+    group(FORWARDED, numbers=st.tuples(u64, u64, u64)),
 )
 entries = st.tuples(u64, st.lists(any_group, max_size=5))
 
@@ -148,8 +149,9 @@ def test_another_version_is_refused_by_name(version):
         (header(1)[:-1], "ends inside its header"),
         (header(1) + b"\0", "inside the head of a group"),
         (raw_group(PLAIN, b"x" * 10)[:-1], "ends inside a group: 30 bytes declared, 29 there"),
-        (raw_group(ORDER + 1, b""), "unknown kind 11: upgrade this node"),
-        (raw_group(RUN, b"\0" * 32 + b"\x0b"), "unknown kind 11"),
+        (raw_group(99, b""), "unknown kind 99: upgrade this node"),
+        (raw_group(RUN, b"\0" * 32 + b"\x63"), "unknown kind 99"),
+        (raw_group(FORWARDED, b"\0" * 23), "kind 11 that ends inside its head"),
         (raw_group(RUN, b"\0" * 32 + bytes([RUN])), "which no session makes"),
         (raw_group(RUN, b"\0" * 32), "kind 3 that ends inside its head"),
         (raw_group(OPEN, b"\0" * 7), "kind 2 that ends inside its head"),

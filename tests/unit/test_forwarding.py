@@ -1,4 +1,4 @@
-"""Writes forwarded between nodes, played with two forwarders and a wire in the hand of the test."""
+"""Forwarding without a session, as below cluster version 4: two forwarders, and a wire that the test controls."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.errors import NodeStoppedError, NoLeaderError, ProtocolError, RaftKVError, UnknownOutcomeError
-from raftkv.machine.batch import OPEN, PLAIN, RUN, TXN, WATCH, Group, Run, Watched, encode_group, header
+from raftkv.machine.batch import FORWARDED, OPEN, PLAIN, RUN, TXN, WATCH, Group, Run, Watched, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_command
 from raftkv.protocol.replies import NIL_ARRAY, OK
 from raftkv.server.clients.tickets import GroupTicket, Ticket
 from raftkv.server.writes import forwarding as forwarding_module
 from raftkv.server.writes.forwarding import Forwarder
+from raftkv.versions import V3
 
 SET = [b"SET", b"k", b"v"]
 
@@ -44,6 +45,7 @@ class Wire:
         self.silent: set[str] = set()
         self.core = type("Core", (), {"term": 1, "halted": ""})()
         self.replica = type("Replica", (), {"transfer": SimpleNamespace(target=""), "core": self.core})()
+        self.replica.pending = 0
         self.sent: list[tuple[str, bytes]] = []
         self.answers: list[bool] = []
 
@@ -69,6 +71,9 @@ class Proposals:
     def add(self, ticket: Ticket) -> None:
         self.tickets.append(ticket)
 
+    def take_back(self) -> list[Ticket]:
+        return []
+
 
 class Counters:
     commands_forwarded = 0
@@ -87,8 +92,10 @@ class Node:
         self.proposals = Proposals()
         self.soon: list[Any] = []
         counters = Counters()
+        machine = StateMachine()
+        machine.cluster_version = V3
         self.forwarder = Forwarder(
-            self.raft, StateMachine(), self.proposals, self.clock, counters, self.soon.append, request_s=5.0,
+            self.raft, machine, self.proposals, self.clock, counters, self.soon.append, request_s=5.0,
             account=counters,
         )  # fmt: skip
 
@@ -347,6 +354,7 @@ MALFORMED = {
     "a watch in a database that is none": parcel(encode_group(Group(TXN, 0, 0, b"", (Watched(99, b"k", 1),)))),
     "a watch of nothing": parcel(group(WATCH, commands=0)),
     "a session's request without a command": parcel(group(RUN, commands=0, head=RUN_HEAD)),
+    "a group that only the leader makes": parcel(encode_group(Group(FORWARDED, 0, 0, b"", numbers=(1, 1, 0)))),
     "a good request before a bad one": parcel(GOOD, group(PLAIN, b"*1\r\n$5\r\nhalf")),
 }  # fmt: skip
 

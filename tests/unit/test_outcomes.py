@@ -176,6 +176,15 @@ def test_the_cause_ends_the_request_as_the_table_says(trio, monkeypatch, cause):
     assert re.fullmatch(re.escape(row.text).replace(r"\{\}", ".+"), error.message), error.message
 
 
+def test_one_entry_of_a_later_term_decides_all_proposals_of_a_deposed_leader(trio):
+    """The new leader's log need not grow to their indexes, which in an idle cluster it never does."""
+    trio.run("partition n1 | n2 n3")
+    for _ in range(3):
+        trio.write()
+    trio.run("elect n2 n3", "settle n2 n3", "heal", "settle")
+    assert [error.message for error in trio.errors] == [Cause.OVERWRITTEN.value.text] * 3
+
+
 def test_nothing_that_may_be_in_somebodys_log_is_called_definite():
     unknown = {cause.name for cause in Cause if not cause.value.kind.definite}
     assert unknown == {"DISPLACED", "COVERED", "LATE", "CUT_OFF", "STOPPED_MEANWHILE"}

@@ -7,7 +7,7 @@ from raftkv.server.clients.consistency import LINEARIZABLE, LOCAL, Consistency, 
 from raftkv.server.clients.observers import ContainedObserver
 from raftkv.server.clients.registry import ClientRegistry, describe_client
 from raftkv.server.clients.singles import Lone, Singles
-from raftkv.server.clients.tickets import GroupTicket, Ticket, answer_apart
+from raftkv.server.clients.tickets import GroupTicket, Ticket, answer_apart, answer_group, by_group, encode_groups
 
 __all__ = [
     "CHANNEL",
@@ -28,7 +28,10 @@ __all__ = [
     "Singles",
     "Ticket",
     "answer_apart",
+    "answer_group",
+    "by_group",
     "completed",
     "describe_client",
+    "encode_groups",
     "parse_consistency",
 ]

@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from raftkv.commands.registry import Argv
-from raftkv.errors import RaftKVError
+from raftkv.errors import AbortedError, RaftKVError
 from raftkv.machine.answers import Answered, Apart
-from raftkv.machine.batch import Group
+from raftkv.machine.batch import Group, encode_group, plain
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.clients.client import Client
+from raftkv.server.telemetry import containment
 
 
 class Ticket:
@@ -53,6 +54,11 @@ class Ticket:
     def later(self) -> Iterable[Ticket]:
         """The same sender's tickets after this one. None by default: one of which the next waits for the answer."""
         return ()
+
+    @property
+    def is_first(self) -> bool:
+        """Whether all earlier tickets of the same sender have been answered."""
+        return True
 
     def answer(self, replies: Sequence[Reply]) -> None:
         """One reply for each command (one in all for a group)."""
@@ -114,3 +120,50 @@ def answer_apart(tickets: Iterable[Ticket], results: Apart) -> None:
             ticket.answered(answered)
         else:
             ticket.answer(answered)
+
+
+def by_group(tickets: Iterable[Ticket]) -> list[list[Ticket]]:
+    """Split tickets into the groups of a log entry. Adjacent plain tickets on the same database share one group."""
+    owners: list[list[Ticket]] = []
+    run: list[Ticket] = []
+    for ticket in tickets:
+        if ticket.group is not None:
+            owners.append([ticket])
+            run = []
+        elif run and run[0].database == ticket.database:
+            run.append(ticket)
+        else:
+            run = [ticket]
+            owners.append(run)
+    return owners
+
+
+def encode_groups(owners: Iterable[Sequence[Ticket]]) -> list[bytes]:
+    """Encode the result of :func:`by_group`, as buffers to be joined."""
+    parts: list[bytes] = []
+    for tickets in owners:
+        first = tickets[0]
+        if first.group is not None:
+            parts.append(encode_group(first.group))
+        else:
+            parts += plain(first.database, sum([one.count for one in tickets]), [one.raw or b"" for one in tickets])
+    return parts
+
+
+def answer_group(tickets: Sequence[Ticket], result: Any) -> None:
+    """Answer the tickets of one group with the result of applying it."""
+    try:
+        if type(result) is AbortedError:
+            for ticket in tickets:
+                ticket.fail(result)
+        elif tickets[0].group is not None:
+            tickets[0].answer((result,))
+        elif type(result) is Apart:
+            answer_apart(tickets, result)
+        else:
+            at = 0
+            for ticket in tickets:
+                ticket.answer(result[at : at + ticket.count])
+                at += ticket.count
+    except Exception as failure:  # noqa: BLE001 -- the other groups of the entry get their replies
+        containment.handle("reply", failure)

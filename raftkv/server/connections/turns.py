@@ -294,6 +294,10 @@ class PipelineTicket(Ticket):
     def later(self) -> Iterable[Ticket]:
         return islice(dropwhile(lambda one: one is not self, self._connection._tickets), 1, None)
 
+    @property
+    def is_first(self) -> bool:
+        return self._connection._tickets[0] is self
+
     def answered(self, answered: Answered) -> None:
         self.answer_raw(self._connection.checked(answered))
 

@@ -92,7 +92,7 @@ class Waiters:
         self._let_pass = let_pass
         self._later = later
         self._monotonic = monotonic
-        self._request_s = request_s
+        self.request_s = request_s
         self._number = 0
         self._clients: dict[int, Place] = {}
         self._places: dict[int, Place] = {}
@@ -195,7 +195,7 @@ class Waiters:
     def _time_is_over(self, place: Place, wish: Wish) -> None:
         if place.wish is wish:
             self._let_pass()
-            self._later(wish.until + self._request_s - self._monotonic(), partial(self._lose_patience, place, wish))
+            self._later(wish.until + self.request_s - self._monotonic(), partial(self._lose_patience, place, wish))
 
     def _lose_patience(self, place: Place, wish: Wish) -> None:
         """Its time is over, and nobody leads who could say so. Should it have got something, that goes back."""

@@ -12,14 +12,13 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from raftkv.clock import Clock
 from raftkv.consensus.messages import ENTRY_BYTES_MAX
-from raftkv.errors import AbortedError, BusyError, RaftKVError
-from raftkv.machine.answers import Apart
-from raftkv.machine.batch import ALARM, DIGEST, TICK, Group, encode_group, header, plain
+from raftkv.errors import BusyError, RaftKVError
+from raftkv.machine.batch import ALARM, DIGEST, TICK, Group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.replicator import Replicator
-from raftkv.server.clients import Accounting, GroupTicket, Ticket, answer_apart
-from raftkv.server.telemetry import Metrics, containment
+from raftkv.server.clients import Accounting, GroupTicket, Ticket, answer_group, by_group, encode_groups
+from raftkv.server.telemetry import Metrics
 from raftkv.server.writes.cluster_version import ClusterVersion
 from raftkv.server.writes.screening import screen, unscreened
 from raftkv.versions import LATEST, V1
@@ -177,24 +176,8 @@ class Proposer:
         if preface is not None:
             (first, *others), done = preface
             tickets = [_Own(first, done), *map(_Own, others), *tickets]
-        parts = [self.header()]
-        owners: list[list[Ticket]] = []
-        run: list[Ticket] = []
-        for ticket in tickets:
-            if ticket.group is None:
-                if run and run[0].database != ticket.database:
-                    _close(run, parts, owners)
-                    run = []
-                run.append(ticket)
-                continue
-            if run:
-                _close(run, parts, owners)
-                run = []
-            parts.append(encode_group(ticket.group))
-            owners.append([ticket])
-        if run:
-            _close(run, parts, owners)
-        entry = b"".join(parts)
+        owners = by_group(tickets)
+        entry = b"".join([self.header(), *encode_groups(owners)])
         self._machine.prepare(entry, owners)
         self._metrics.observe_batch(sum([ticket.count for ticket in tickets]), len(entry))
         self._in_flight += 1
@@ -210,10 +193,7 @@ class Proposer:
         self._in_flight_bytes -= len(entry)
         if error is None:
             for tickets, result in zip(owners, results, strict=True):
-                try:
-                    _answer(tickets, result)
-                except Exception as failure:  # noqa: BLE001 -- the other groups of the entry get their replies
-                    containment.handle("reply", failure)
+                answer_group(tickets, result)
                 if tickets[0].group is None:
                     self._account.tickets(tickets, started)
         else:
@@ -259,31 +239,6 @@ class _Answer:
 
     def __call__(self, results: object, error: RaftKVError | None) -> None:
         self._proposer.applied(self._owners, self._entry, self._started, results, error)
-
-
-def _close(run: list[Ticket], parts: list[bytes], owners: list[list[Ticket]]) -> None:
-    """One PLAIN group of adjacent tickets on the same database."""
-    chunks = [ticket.raw or b"" for ticket in run]
-    parts += plain(run[0].database, sum([ticket.count for ticket in run]), chunks)
-    owners.append(run)
-
-
-def _answer(tickets: list[Ticket], result: Any) -> None:
-    if type(result) is AbortedError:
-        for ticket in tickets:
-            ticket.fail(result)
-        return
-    if tickets[0].group is not None:
-        tickets[0].answer((result,))
-        return
-    if type(result) is Apart:
-        answer_apart(tickets, result)
-        return
-    at = 0
-    for ticket in tickets:
-        count = ticket.count
-        ticket.answer(result[at : at + count])
-        at += count
 
 
 def too_large(size: int) -> RaftKVError:

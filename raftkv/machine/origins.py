@@ -1,0 +1,139 @@
+"""Forwarding sessions: each batch of forwarded writes is applied at most once, and in order.
+
+An *origin* is one run of a node's process. It numbers the batches that it forwards, and resends them when the leader
+changes (:mod:`raftkv.server.writes.forward_session`), so the log may hold several copies of a batch, or a batch
+without its predecessor. The replicated state is the sequence number that was applied last for each origin. A batch is
+applied only if its own number is higher and the batch that it names as ``previous`` has been applied. An origin that
+gives up on a batch stops naming it; once a later batch is applied, no late copy of that one can be.
+
+Unlike a client session (:mod:`raftkv.machine.sessions`), this stores no replies. The origin is a replica itself: if the
+leader's answer has not arrived when it applies its own batch, it produces the replies then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import Final, Protocol, TypeAlias, cast
+
+import msgspec
+
+from raftkv.commands.registry import Argv, Context
+from raftkv.errors import CommandError, InvariantError
+from raftkv.machine.answers import Asker
+from raftkv.machine.batch import Group, groups_in
+from raftkv.protocol.replies import Reply
+from raftkv.store.keyspace import Keyspace
+
+ORIGINS: Final = b"origins"
+"""The name of this part."""
+ORIGINS_MAX: Final = 256
+"""One more evicts the least recently used. An origin resends for a few seconds only, and an evicted one starts anew."""
+_SUM_MASK: Final = 2**64 - 1
+
+RunGroup: TypeAlias = Callable[[Context, Group, Sequence[Asker] | None, bool], object]
+"""Applies one group for these askers. The flag says whether a result is needed if there are none."""
+
+
+class Skipped(Enum):
+    """The result of a batch that was not applied."""
+
+    DUPLICATE = auto()
+    OUT_OF_ORDER = auto()
+
+
+class Batch(Protocol):
+    """A forwarded batch whose replies are awaited on this node."""
+
+    @property
+    def owners(self) -> Sequence[Sequence[Asker]]:
+        """The askers of each of its groups."""
+
+
+class LocalOrigin(Protocol):
+    """This node's own session. It is called during apply, and must not change or read the state."""
+
+    @property
+    def origin(self) -> int: ...
+
+    def unanswered(self, sequence: int) -> Batch | None:
+        """The batch with this number, if it still needs replies."""
+        ...
+
+    def applied(self, sequence: int, results: list[object]) -> None:
+        """Receive one result for each group of such a batch."""
+        ...
+
+
+class Origins:
+    """The sessions of all origins. Implements :class:`raftkv.machine.parts.Part`."""
+
+    def __init__(self, run_group: RunGroup) -> None:
+        self._run_group = run_group
+        self.last: dict[int, int] = {}
+        """The last sequence number applied for each origin, least recently used first."""
+        self.sum = 0
+        self.local: LocalOrigin | None = None
+        self._local_results: list[tuple[int, list[object]]] = []
+
+    def run(self, context: Context, group: Group, askers: Sequence[Asker] | None, answers: bool) -> object:
+        """Apply a FORWARDED group. ``askers`` holds one :class:`Batch` on the leader that proposed it."""
+        origin, sequence, previous = group.numbers
+        skipped = self.admit(origin, sequence, previous)
+        if skipped is not None:
+            return skipped
+        if askers is not None:
+            return self._run_for(context, group, cast("Batch", askers[0]))
+        local = self.local
+        batch = local.unanswered(sequence) if local is not None and local.origin == origin else None
+        if batch is None:
+            return [self._run_group(context, one, None, answers) for one in groups_in(group)]
+        results = self._run_for(context, group, batch)
+        self._local_results.append((sequence, results))
+        return results
+
+    def _run_for(self, context: Context, group: Group, batch: Batch) -> list[object]:
+        pairs = zip(groups_in(group), batch.owners, strict=True)
+        return [self._run_group(context, one, askers, True) for one, askers in pairs]
+
+    def admit(self, origin: int, sequence: int, previous: int) -> Skipped | None:
+        """Record a batch as applied, or return why it must be skipped."""
+        last = self.last.get(origin, 0)
+        if sequence <= last:
+            return Skipped.DUPLICATE
+        if previous > last:
+            return Skipped.OUT_OF_ORDER
+        if last:
+            del self.last[origin]
+        elif len(self.last) >= ORIGINS_MAX:
+            evicted = next(iter(self.last))
+            self.sum -= _weight(evicted) * self.last.pop(evicted)
+        self.last[origin] = sequence
+        self.sum = (self.sum + _weight(origin) * (sequence - last)) & _SUM_MASK
+        return None
+
+    def finish(self) -> None:
+        """Deliver the results of this node's batches. Called after the whole entry, because a failed one is rolled back."""
+        if self._local_results and self.local is not None:
+            done, self._local_results = self._local_results, []
+            for sequence, results in done:
+                self.local.applied(sequence, results)
+
+    def apply(self, _context: Context, _words: Argv) -> Reply:
+        raise CommandError("forwarding sessions are changed by forwarded writes only")
+
+    def packed(self) -> bytes:
+        return msgspec.msgpack.encode(self.last) if self.last else b""
+
+    def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
+        try:
+            self.last = msgspec.msgpack.decode(packed, type=dict[int, int]) if packed else {}
+        except msgspec.DecodeError as error:
+            raise InvariantError(f"the forwarding sessions of a snapshot are damaged: {error}") from error
+        self.sum = sum(_weight(origin) * sequence for origin, sequence in self.last.items()) & _SUM_MASK
+        self._local_results.clear()
+
+
+def _weight(origin: int) -> int:
+    """An odd factor, so that a different sequence number changes the low bits of the sum, which the digest uses."""
+    return 2 * origin + 1

@@ -1,0 +1,222 @@
+"""This node's forwarding session: sends batches of writes to the leader, and resends them until they are answered.
+
+Resending is safe because the state machine applies each batch at most once and in order
+(:mod:`raftkv.machine.origins`). All pending batches are resent when the leader, its term or the link changes, and after
+a rejection. Replies come from the leader, or from this node's own apply of the batch, whichever is first. So they
+survive the leader that committed the batch.
+
+A batch fails with an unknown outcome only at its deadline, or when this node has halted and lost the leader.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftkv.errors import ForwardedError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.machine.answers import Answered
+from raftkv.machine.origins import Origins
+from raftkv.protocol.replies import Reply
+from raftkv.server.clients import Accounting, Ticket, answer_group, by_group
+from raftkv.server.writes.forward_protocol import Answer, BatchId, Rejection, Send, deliver, requests
+
+PENDING_MAX: Final = 16_384
+"""Unanswered batches; further writes wait in the forwarder's queue."""
+_RETRIED: Final = frozenset({NoLeaderError.code, NodeStoppedError.code})
+"""Codes of rejections that another attempt or another leader may overcome."""
+
+
+@dataclass(slots=True, eq=False)
+class _Batch:
+    """Requests that are sent, applied and resent together."""
+
+    sequence: int
+    """The number of its first request."""
+    tickets: list[Ticket]
+    started: float
+    deadline: float
+    open: int
+    """How many tickets are unanswered."""
+    attempts: int = 0
+    rejections: int = 0
+    """If equal to ``attempts``, the batch has definitely not been applied."""
+
+    @property
+    def owners(self) -> list[list[Ticket]]:
+        return by_group(self.tickets)
+
+
+class _Placeholder(Ticket):
+    """Takes the place of a ticket that the leader has answered, when the rest of its batch is answered from the log."""
+
+    __slots__ = ("encoded", "group")
+
+    def __init__(self, ticket: Ticket) -> None:
+        self.count, self.group, self.encoded = ticket.count, ticket.group, ticket.encoded
+
+    def answer(self, replies: Sequence[Reply]) -> None:
+        """Ignored."""
+
+    def answered(self, answered: Answered) -> None:
+        """Ignored."""
+
+    def answer_raw(self, replies: bytes) -> None:
+        """Ignored."""
+
+    def fail(self, error: RaftKVError) -> None:
+        """Ignored."""
+
+
+class ForwardSession:
+    """Implements :class:`raftkv.machine.origins.LocalOrigin`."""
+
+    def __init__(
+        self,
+        origin: int,
+        origins: Origins,
+        send: Send,
+        call_soon: Callable[[Callable[[], None]], object],
+        account: Accounting,
+        on_finished: Callable[[], None],
+    ) -> None:
+        """``origin`` identifies this run of the process. ``on_finished`` is called after each batch that was answered."""
+        self.origin = origin
+        self._origins = origins
+        self._send = send
+        self._call_soon = call_soon
+        self._account = account
+        self._on_finished = on_finished
+        self.pending: dict[int, _Batch] = {}
+        """By sequence number, ascending."""
+        self._open: dict[int, _Batch] = {}
+        """By the number of each unanswered request."""
+        self._unsent: deque[_Batch] = deque()
+        self._route = ("", 0)
+        """The leader and term to which the pending batches were sent."""
+        origins.local = self
+
+    @property
+    def has_room(self) -> bool:
+        """Whether another batch could be sent now."""
+        return not self._unsent and len(self.pending) < PENDING_MAX
+
+    @property
+    def has_unapplied(self) -> bool:
+        """Whether a write that bypassed the session could overtake a pending one."""
+        return bool(self.pending) and next(reversed(self.pending)) > self._origins.last.get(self.origin, 0)
+
+    # ------------------------------------------------------------ sending
+    def add(self, first: int, tickets: list[Ticket], now: float, deadline: float) -> None:
+        """Send ``tickets``, numbered from ``first`` on, as one batch. Requires :meth:`route` and :attr:`has_room`."""
+        batch = _Batch(first, tickets, now, deadline, len(tickets))
+        if not self._transmit(batch, next(reversed(self.pending), 0)):
+            self._unsent.append(batch)
+        self.pending[first] = batch
+        self._open.update(dict.fromkeys(range(first, first + len(tickets)), batch))
+
+    def route(self, leader: str, term: int) -> None:
+        """Name the leader that can be reached now, and send it the pending batches that it may not have."""
+        if self._route != (leader, term):
+            self._route = (leader, term)
+            self._unsent = deque(self.pending.values())
+        if self._unsent:
+            previous = dict(zip(self.pending, (0, *self.pending), strict=False))
+            while self._unsent:
+                batch = self._unsent[0]
+                if batch.sequence in previous and not self._transmit(batch, previous[batch.sequence]):
+                    return
+                self._unsent.popleft()
+
+    def _transmit(self, batch: _Batch, previous: int) -> bool:
+        leader, term = self._route
+        identity = BatchId(self.origin, batch.sequence, previous, batch.attempts + 1)
+        sent = self._send(leader, requests(batch.sequence, batch.tickets, term, identity))
+        batch.attempts += sent
+        return sent
+
+    def link_broke(self, peer: str) -> None:
+        """Requests to ``peer`` may have been lost."""
+        if peer == self._route[0]:
+            self._resend_all()
+
+    def _resend_all(self) -> None:
+        """At the next :meth:`route`, not at once: a node that rejects everything must not be asked in a tight loop."""
+        self._route = ("", 0)
+
+    # ------------------------------------------------------------ outcomes
+    def on_answer(self, answer: Answer) -> bool:
+        """Deliver the leader's answer, unless its request is answered already. Returns False if it is malformed."""
+        batch = self._open.pop(answer.number, None)
+        if batch is None:
+            return True
+        batch.open -= 1
+        if not batch.open:
+            del self.pending[batch.sequence]
+        fits = deliver(batch.tickets[answer.number - batch.sequence], answer)
+        if not batch.open:
+            self._finished(batch)
+        return fits
+
+    def on_rejection(self, rejection: Rejection) -> None:
+        """Resend the batch, or fail it if the error is final and no other copy can be applied."""
+        batch = self.pending.get(rejection.sequence)
+        if batch is None:
+            return
+        batch.rejections += 1
+        if rejection.error[0] not in _RETRIED and batch.rejections == batch.attempts:
+            self._fail(batch, ForwardedError(*rejection.error))
+        elif rejection.attempt == batch.attempts:
+            self._resend_all()  # the later batches that are on their way will be skipped as out of order
+
+    def unanswered(self, sequence: int) -> _Batch | None:
+        return self.pending.get(sequence)
+
+    def applied(self, sequence: int, results: list[object]) -> None:
+        batch = self.pending[sequence]
+        self._call_soon(partial(self._answer_from_log, batch, self._close(batch), results))
+
+    def _answer_from_log(self, batch: _Batch, still_open: list[Ticket], results: list[object]) -> None:
+        wanted = set(still_open)
+        for tickets, result in zip(batch.owners, results, strict=True):
+            answer_group([one if one in wanted else _Placeholder(one) for one in tickets], result)
+        self._finished(batch)
+
+    def _finished(self, batch: _Batch) -> None:
+        self._account.tickets([ticket for ticket in batch.tickets if ticket.group is None], batch.started)
+        self._on_finished()
+
+    def expire(self, now: float, refusal: RaftKVError | None, *, stranded: bool) -> None:
+        """Fail the batches whose deadline has passed.
+
+        ``refusal`` says why this node expects no leader; batches that were definitely not applied fail with it at once.
+        A node is ``stranded`` if neither a leader nor its own log can answer any more.
+        """
+        for batch in list(self.pending.values()):
+            is_late = batch.deadline <= now
+            if batch.rejections == batch.attempts:
+                if is_late or refusal is not None:
+                    self._fail(batch, refusal or no_leader_in_time())
+            elif is_late:
+                msg = "no leader confirmed the write within request_timeout_ms; it may have been applied"
+                self._fail(batch, UnknownOutcomeError(msg))
+            elif stranded:
+                msg = "this node halted and lost the leader before the outcome was known; the write may be applied"
+                self._fail(batch, UnknownOutcomeError(msg))
+
+    def _fail(self, batch: _Batch, error: RaftKVError) -> None:
+        for ticket in self._close(batch):
+            ticket.fail(error)
+
+    def _close(self, batch: _Batch) -> list[Ticket]:
+        """Forget a batch, and return its unanswered tickets."""
+        del self.pending[batch.sequence]
+        numbered = enumerate(batch.tickets, batch.sequence)
+        return [ticket for number, ticket in numbered if self._open.pop(number, None) is not None]
+
+
+def no_leader_in_time() -> NoLeaderError:
+    """The error for a write that no leader has accepted."""
+    return NoLeaderError("no leader was found within request_timeout_ms; nothing was done, try again")
