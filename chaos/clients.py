@@ -11,7 +11,7 @@ import itertools
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 import redis
 import redis.exceptions
@@ -23,6 +23,8 @@ from raftkv.client import RaftKV, WatchError
 from raftkv.errors import RaftKVError
 
 REDIS_TIMEOUT_S: Final = 3.0
+PATIENT_TIMEOUT_S: Final = 15.0
+"""Longer than a node takes to time a request out, so that the node's own answer is seen."""
 DEADLINE_S: Final = 120.0
 """Of raftkv's own client for one operation, all its repetitions included: a busy machine is slow to start nodes again."""
 
@@ -41,6 +43,16 @@ class RefusedError(Exception):
 
 class DoubtError(Exception):
     """Nobody knows whether the operation happened."""
+
+
+class Doubt(NamedTuple):
+    """An unknown outcome that a plain client met."""
+
+    address: str
+    """Of the node that it was connected to."""
+    disconnected: bool
+    """The connection broke, as opposed to an ``UNKNOWN`` reply or a timeout."""
+    error: str
 
 
 class Client(Protocol):
@@ -82,7 +94,12 @@ class PlainClient:
         database: int = 0,
         password: str = "",
         user: str = "",
+        timeout_s: float = REDIS_TIMEOUT_S,
+        on_doubt: Callable[[Doubt], None] | None = None,
     ) -> None:
+        self._timeout_s = timeout_s
+        self._on_doubt = on_doubt
+        self._address = ""
         self._nodes = itertools.cycle([*addresses[first:], *addresses[:first]])
         self._stopped = stopped
         self._database = database
@@ -94,9 +111,10 @@ class PlainClient:
 
     def _connected(self) -> redis.Redis:
         while self._redis is None:
-            host, _, port = next(self._nodes).rpartition(":")
+            self._address = next(self._nodes)
+            host, _, port = self._address.rpartition(":")
             found = redis.Redis(
-                host=host, port=int(port), db=self._database, username=self._user, password=self._password, socket_timeout=REDIS_TIMEOUT_S,
+                host=host, port=int(port), db=self._database, username=self._user, password=self._password, socket_timeout=self._timeout_s,
                 socket_connect_timeout=1.0, retry=Retry(NoBackoff(), 0), single_connection_client=False, **tls.arguments(),
             )  # fmt: skip
             try:
@@ -143,7 +161,9 @@ class PlainClient:
             if str(error) == CHANGED:
                 return False
             self.close()  # redis-py says the same when it loses the connection, though EXEC may have been done
-            raise (DoubtError if sent else RefusedError)(str(error)) from error
+            if not sent:
+                raise RefusedError(str(error)) from error
+            raise self._doubt(str(error), disconnected="Timeout" not in str(error)) from error
 
     def close(self) -> None:
         if self._redis is not None:
@@ -165,7 +185,8 @@ class PlainClient:
         """RefusedError, DoubtError, or the error itself. After some of them another node is asked next."""
         if isinstance(error, redis.exceptions.ConnectionError | redis.exceptions.TimeoutError | OSError):
             self.close()
-            return DoubtError(repr(error))
+            timed_out = isinstance(error, redis.exceptions.TimeoutError | TimeoutError)
+            return self._doubt(repr(error), disconnected=not timed_out)
         if isinstance(error, redis.exceptions.ClusterDownError):  # it knows no leader, or is no member any more
             self.close()
             return RefusedError(repr(error))
@@ -174,7 +195,14 @@ class PlainClient:
         code = _code_of(str(error))
         if code == "MISCONF":  # it has stopped, and answers nothing else any more
             self.close()
-        return DoubtError(str(error)) if code in _DOUBTS else RefusedError(str(error)) if code in _REFUSALS else error
+        if code in _DOUBTS:
+            return self._doubt(str(error), disconnected=False)
+        return RefusedError(str(error)) if code in _REFUSALS else error
+
+    def _doubt(self, error: str, *, disconnected: bool) -> DoubtError:
+        if self._on_doubt is not None:
+            self._on_doubt(Doubt(self._address, disconnected, error))
+        return DoubtError(error)
 
 
 class OwnClient:

@@ -14,7 +14,16 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
-from chaos.clients import DEADLINE_S, REDIS_TIMEOUT_S, Client, OwnClient, PlainClient, RefusedError
+from chaos.clients import (
+    DEADLINE_S,
+    PATIENT_TIMEOUT_S,
+    REDIS_TIMEOUT_S,
+    Client,
+    Doubt,
+    OwnClient,
+    PlainClient,
+    RefusedError,
+)
 from chaos.history import Model, Operation, Recorder
 from chaos.workloads import EVENTUAL_DATABASE, READS, Mixed, Session, Workload
 
@@ -40,7 +49,11 @@ class Load:
     prefix: str = ""
     """Of all keys."""
     user: str = ""
+    plain: bool = False
+    """Use redis-py for every workload that allows it, and wait for the node's answer however long a failover takes."""
     recorder: Recorder = field(init=False)
+    doubts: list[tuple[float, Doubt]] = field(init=False, default_factory=list)
+    """The unknown outcomes of the plain clients, with their times."""
     findings: list[str] = field(init=False, default_factory=list)
     """Errors that no client should ever see."""
     acknowledged: int = field(init=False, default=0)
@@ -61,7 +74,8 @@ class Load:
         for number in range(self.clients):
             turn, place = divmod(number, len(self.workloads))
             kind = self.workloads[place]
-            plain = kind.plain_only or (not kind.own_only and not (turn if len(self.workloads) > 1 else number) % 2)
+            is_even = not (turn if len(self.workloads) > 1 else number) % 2
+            plain = kind.plain_only or (not kind.own_only and (self.plain or is_even))
             workload = kind(self._session(number, kind, plain=plain))
             self._threads.append(threading.Thread(target=self._work, args=(workload,), name=f"client {number}"))
         for thread in self._threads:
@@ -78,6 +92,8 @@ class Load:
                 database=database,
                 password=self.password,
                 user=self.user,
+                timeout_s=PATIENT_TIMEOUT_S if self.plain else REDIS_TIMEOUT_S,
+                on_doubt=lambda doubt: self.doubts.append((self.now(), doubt)),
             )
             if plain
             else OwnClient(self.addresses, database=database, password=self.password, user=self.user)

@@ -29,6 +29,10 @@ def run(
     ] = "partition,kill",
     seconds: Annotated[float, typer.Option("--time", metavar="SECONDS", min=1, help="How long clients work.")] = 60.0,
     concurrency: Annotated[int, typer.Option("--concurrency", min=1, max=90, help="Clients.")] = 20,
+    plain: Annotated[
+        bool,
+        typer.Option("--plain", help="Use only redis-py clients, which never retry. Under kill-leader and kill-follower, also check that clients of surviving nodes get no unknown outcome."),
+    ] = False,
     cluster: Annotated[
         str,
         typer.Option("--cluster", metavar="dev|compose|HOST:PORT,...", help="dev: nodes of its own. compose: containers that run here, or compose:PROJECT. Or yours."),
@@ -64,7 +68,7 @@ def run(
 
     wishes = Wishes(
         workload, nemesis, seconds, concurrency, cluster, nodes, user, password, seed, toxiproxy, other, on_fault, runs,
-        _as_typed(password),
+        _as_typed(password), plain,
     )  # fmt: skip
     try:
         answer = start(wishes)

@@ -16,7 +16,7 @@ from chaos.clients import RefusedError
 from chaos.cluster import wait_until
 from chaos.judges import Answer, Finding, answer_of, judge
 from chaos.load import PAUSE_S, Load
-from chaos.run import results
+from chaos.run import failover, results
 from chaos.run.nemeses import Nemesis
 from chaos.run.observer import Observer
 from chaos.run.results import Fault
@@ -57,6 +57,8 @@ class Plan:
     """At least so many are acknowledged before each fault, and after the last: to strike who is down already shows nothing."""
     on_fault: Callable[[str, str, str], None] | None = None
     """Told ``begin`` or ``end``, which fault, and whom it strikes."""
+    plain: bool = False
+    """Only plain clients; with kills as the only faults, the run also checks that a failover is invisible to them."""
 
 
 @dataclass(slots=True)
@@ -78,7 +80,7 @@ class Run:
         self.load = Load(
             self.target.addresses, plan.clients, plan.seed, plan.directory / "history.jsonl", plan.pause_s,
             workloads=plan.workloads, user=self.target.user, password=self.target.password,
-            prefix="" if self.target.kind == "dev" else f"chaos:{plan.directory.name}:",
+            prefix="" if self.target.kind == "dev" else f"chaos:{plan.directory.name}:", plain=plan.plain,
         )  # fmt: skip
 
     def go(self) -> Answer:
@@ -200,8 +202,14 @@ class Run:
             _check("recovery", "the cluster serves again after each fault, and all nodes hold the same", self.troubles)
         )
         checks.append(_check("errors", "clients get no error that they cannot place", self.load.findings))
+        noticed: list[str] = []
+        if plan.plain and failover.applies(plan.nemeses, len(target.present)):
+            noticed = failover.noticed(
+                self.load.doubts, self.faults, dict(zip(target.addresses, target.names, strict=True))
+            )
+            checks.append(_check("failover", failover.PROMISE, noticed))
         acked = results.linearizable_acknowledgements(operations)
-        verdict = "refuted" if self.troubles or self.load.findings else answer_of(findings)
+        verdict = "refuted" if self.troubles or self.load.findings or noticed else answer_of(findings)
         return {
             "format": results.FORMAT, "id": plan.directory.name, "started": f"{started:%Y-%m-%dT%H:%M:%SZ}", "seed": plan.seed,
             "command": plan.command, "versions": results.versions(),
@@ -211,7 +219,7 @@ class Run:
             "violations": results.violations_of(findings, operations), "faults": [one._asdict() for one in self.faults],
             "availability": results.availability_of(self.faults, operations),
             "longest_gap_s": round(longest_between(acked, *load), 3),
-            "logs": self._keep_logs(), "findings": [*self.troubles, *self.load.findings],
+            "logs": self._keep_logs(), "findings": [*self.troubles, *self.load.findings, *noticed],
         }  # fmt: skip
 
     def _keep_logs(self) -> dict[str, str]:

@@ -46,6 +46,7 @@ class Wishes(NamedTuple):
     on_fault: str
     runs: Path
     command: str
+    plain: bool = False
 
 
 def start(wishes: Wishes) -> Answer:
@@ -66,7 +67,7 @@ def start(wishes: Wishes) -> Answer:
         try:
             plan = Plan(
                 workloads, nemeses, wishes.seconds, wishes.clients, seed, directory, command,
-                on_fault=hook(wishes.on_fault) if wishes.on_fault else None,
+                on_fault=hook(wishes.on_fault) if wishes.on_fault else None, plain=wishes.plain,
             )  # fmt: skip
             answer = Run(plan, target, say).go()
         finally:

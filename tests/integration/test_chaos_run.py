@@ -10,7 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from chaos.clients import Doubt
+from chaos.run import failover
 from chaos.run.nemeses import NEMESES, chosen
+from chaos.run.results import Fault
 from chaos.run.start import workloads_of
 from chaos.workloads import WORKLOADS
 from raftkv.errors import ConfigError
@@ -64,6 +67,32 @@ def test_one_command_gives_a_verdict_on_a_cluster_of_its_own(tmp_path):
     checked = chaos("check", "lie.jsonl", cwd=tmp_path)
     assert checked.returncode == 1
     assert "the accounts hold 6 together, not 800" in checked.stdout
+
+
+@pytest.mark.soak
+@pytest.mark.integration
+def test_plain_clients_of_surviving_nodes_get_no_unknown_outcome(tmp_path):
+    done = chaos("run", "--plain", "-w", "all", "-n", "kill-leader", "--time", "25", "--seed", "7", cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    _, found = results(tmp_path / "runs")
+    assert len(found["faults"]) >= 2
+    assert found["counts"]["info"], "clients of the killed nodes do get them"
+    assert [one["verdict"] for one in found["checks"] if one["name"] == "failover"] == ["ok"]
+
+
+def test_only_a_broken_connection_to_a_killed_node_may_leave_an_outcome_unknown():
+    names, faults = {"h:1": "n1", "h:2": "n2"}, [Fault("kill-leader", "n1", 5.0, 8.0)]
+    assert failover.noticed([(5.1, Doubt("h:1", True, "reset"))], faults, names) == []
+    for doubt in [
+        (5.1, Doubt("h:2", False, "UNKNOWN")),
+        (5.1, Doubt("h:2", True, "reset")),
+        (4.0, Doubt("h:1", True, "reset")),
+        (9.0, Doubt("h:1", False, "UNKNOWN")),
+    ]:
+        assert len(failover.noticed([doubt], faults, names)) == 1, doubt
+    assert failover.applies(chosen("kill-leader,kill-follower"), 3)
+    assert not failover.applies(chosen("kill"), 3), "killing all nodes leaves no survivor"
+    assert not failover.applies(chosen("kill-leader"), 2), "the survivor is no majority"
 
 
 @pytest.mark.integration

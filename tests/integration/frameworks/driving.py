@@ -36,7 +36,7 @@ class Site:
     """A user's machine: processes that share a directory, and a door to the cluster."""
 
     def __init__(self, cluster: Cluster, door: str, directory: Path, **variables: str) -> None:
-        self.cluster, self.directory = cluster, directory
+        self.cluster, self.door, self.directory = cluster, door, directory
         self.leader = cluster.leader()
         followers = [place for place in cluster.running if place != self.leader]
         # Who knows all nodes tries the one first that is going to die.

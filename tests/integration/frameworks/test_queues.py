@@ -25,7 +25,8 @@ class Framework(NamedTuple):
     """Of redis-py."""
     worker: str
     drops: int = 0
-    """Jobs or results that a worker gives up when one of its commands fails: those of which it has the only copy."""
+    """Jobs or results that a worker gives up when one of its commands fails: those of which it has the only copy.
+    That happens only when the worker's own node dies."""
     clock: str = ""
     """The process that hands in periodic jobs."""
 
@@ -116,6 +117,8 @@ def queue(request, name, make_cluster, tmp_path):
             made.assert_all_works(tour=1)
             assert (made.producer.errors, made.restarts) == ([], 0)
             yield made
+            if site.door == "follower":
+                assert (made.producer.errors, made.restarts) == ([], 0), "the failover was noticed"
         finally:
             made.hold.unlink(missing_ok=True)  # RQ runs a job in a process group of its own
 
@@ -154,7 +157,8 @@ def test_while_jobs_are_taken_and_results_stored(queue):
     with queue.site.cluster.connect(queue.site.cluster.leader()) as connection:
         for lock in RQ_LOCKS:
             connection.ask("EXPIRE", lock, 5)
-    queue.wait_for_results(queue.producer.acknowledged, but=queue.framework.drops * WORKERS)
+    drops = 0 if queue.site.door == "follower" else queue.framework.drops
+    queue.wait_for_results(queue.producer.acknowledged, but=drops * WORKERS)
     queue.assert_all_works(tour=2)
     missing = queue.producer.missing(queue.producer.acknowledged)
     print(f"jobs without a result: {missing}, of which never ran: {sorted(set(missing) - queue.noted('done'))}")
