@@ -18,7 +18,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 from unittest import mock
 
 from persistence.wal import LogOptions
@@ -41,7 +41,7 @@ from raftkv.machine.sessions import Sessions
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.reads import gates
-from raftkv.server.writes import forwarding
+from raftkv.server.writes import forward_protocol, forward_session
 
 Replacement = tuple[Any, str, Any]
 """Owner, name, and what stands there instead."""
@@ -155,14 +155,18 @@ def _answer_without_leader(self: ReadIndex, done: Done) -> None:
 
 
 # ---------------------------------------------------------------- requests and replies
-_on_parcel = forwarding.Forwarder.on_parcel
+ForwardSession: TypeAlias = forward_session.ForwardSession
+_on_forwarded_answer = ForwardSession.on_answer
 
 
-def _answer_in_order(self: forwarding.Forwarder, peer: str, data: bytes) -> None:
-    parcel = forwarding._decode(data)
-    for answer, number in zip(parcel.answers, self._sent, strict=False):
-        answer.number = number
-    _on_parcel(self, peer, forwarding._encode(parcel))
+def _answer_in_order(self: ForwardSession, answer: forward_protocol.Answer) -> bool:
+    answer.number = next(iter(self._open), answer.number)
+    return _on_forwarded_answer(self, answer)
+
+
+def _refuse_in_flight(self: ForwardSession, _peer: str) -> None:
+    for batch in list(self.pending.values()):
+        self._fail(batch, NoLeaderError("the link to the leader broke; nothing was done"))
 
 
 # ---------------------------------------------------------------- state
@@ -268,12 +272,12 @@ PLANTS: Final[dict[str, Plant]] = {
     ),
     "refuses-what-is-done": Plant(
         "a write whose outcome nobody knows is refused, as if nothing had been done", "RedisRaft",
-        [(forwarding, "UnknownOutcomeError", NoLeaderError)],
+        [(ForwardSession, "link_broke", _refuse_in_flight)],
         "set", "kill-leader", "set", runs=3,
     ),
     "crosses-replies": Plant(
         "a follower takes the leader's answers in the order in which it has asked", "RedisRaft",
-        [(forwarding.Forwarder, "on_parcel", _answer_in_order)],
+        [(ForwardSession, "on_answer", _answer_in_order)],
         "pipelines", "pause-leader", "register", runs=3,
     ),
     "expires-by-own-clock": Plant(

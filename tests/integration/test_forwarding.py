@@ -1,4 +1,4 @@
-"""Pipelines through followers while the leader changes: in order, never crossed, and every error says what it knows.
+"""Pipelines through followers while the leader changes: in order, never crossed, and without an error.
 
 Each client owns one key and pipelines numbered commands in small packets, so that many are under way at once. A reply
 names the number that it belongs to, so a crossed reply cannot hide; INCR and APPEND show in which order the commands
@@ -8,14 +8,21 @@ took effect.
 from __future__ import annotations
 
 import queue
+import re
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from urllib.request import urlopen
+
+import pytest
 
 from chaos.cluster import Cluster, wait_until
 from tests.integration.one_way import WayTo
+from tests.integration.web import Web
 from tests.integration.wire import Wire, resp
+from tests.ports import free_ports
 
-DEFINITE = ("CLUSTERDOWN", "TRYAGAIN")
 ROUNDS = 2
 PACKETS_AHEAD = 400
 PACE_S = 0.04
@@ -122,6 +129,7 @@ def _drive_through(cluster: Cluster, disturb, clients: list[Pipeliner]) -> None:
         assert client.failure is None, client.failure
         assert not client.is_alive(), "a reply never came"
         assert not client.crossed, client.crossed[:5]
+        assert not client.errors, list(client.errors.values())[:5]
 
 
 def _check_list(cluster: Cluster, client: Pipeliner) -> None:
@@ -130,10 +138,6 @@ def _check_list(cluster: Cluster, client: Pipeliner) -> None:
     assert stored == sorted(set(stored)), "applied out of order, or twice"
     for number, length in client.acknowledged:
         assert stored[length - 1] == number, "the reply of another command"
-    for number, text in client.errors.items():
-        code = text.partition(" ")[0]
-        assert code in {*DEFINITE, "UNKNOWN"}, text
-        assert code == "UNKNOWN" or number not in stored, f"said it did nothing, and did: {text}"
 
 
 def _transfer(cluster: Cluster) -> None:
@@ -153,7 +157,7 @@ class TestLeaderChanges:
             _check_list(shared_cluster, client)
         shared_cluster.wait_converged()
 
-    def test_a_killed_leader_leaves_definite_errors_or_unknown(self, shared_cluster):
+    def test_a_killed_leader_is_not_noticed(self, shared_cluster):
         cluster = shared_cluster
         leader = cluster.leader()
         followers = [place for place in range(3) if place != leader]
@@ -212,29 +216,101 @@ def _lead_from(cluster: Cluster, place: int) -> None:
     wait_until(lambda: cluster.leader() == place, "the wanted leader")
 
 
-class TestOneWay:
-    def test_an_answer_that_is_lost_with_the_leaders_connection_is_not_waited_for(self, make_cluster):
-        cluster = make_cluster(start=False, request_timeout_ms=20_000)
-        follower = cluster.members[2]
-        with WayTo(follower.peer_port) as way:
-            for place, member in enumerate(cluster.members):
-                peers = ",".join(
-                    f"{one.node_id}={way.address if one is follower and member is not one else f'127.0.0.1:{one.peer_port}'}"
-                    for one in cluster.members
-                )
-                cluster.words[place] = ["--peers", peers]
-            cluster.words[2] += ["--peer-advertise", way.address]
-            cluster.start_all()
-            cluster.wait_ready()
-            _lead_from(cluster, 0)
-            with Wire(cluster.ports[2]) as client, Wire(cluster.ports[0]) as leader:
+@pytest.fixture
+def one_way(make_cluster):
+    """A cluster led by node 0, the way on which the others send to node 2, and the HTTP API of node 2."""
+    cluster = make_cluster(start=False, request_timeout_ms=20_000)
+    follower, web = cluster.members[2], Web(*free_ports(1), "")
+    with WayTo(follower.peer_port) as way:
+        for place, member in enumerate(cluster.members):
+            peers = ",".join(
+                f"{one.node_id}={way.address if one is follower and member is not one else f'127.0.0.1:{one.peer_port}'}"
+                for one in cluster.members
+            )
+            cluster.words[place] = ["--peers", peers]
+        cluster.words[2] += ["--peer-advertise", way.address, "--api-listen", f"127.0.0.1:{web.port}"]
+        cluster.start_all()
+        cluster.wait_ready()
+        _lead_from(cluster, 0)
+        with Wire(cluster.ports[2]) as client:  # node 2 has applied an entry, and so knows the cluster version
+            assert client.do("RPUSH", "jobs", "a", "b") == ("integer", 2)
+            assert client.do("LLEN", "jobs") == ("integer", 2)
+        yield cluster, way, web
+
+
+def _forwarded(cluster: Cluster, place: int) -> int:
+    with urlopen(f"http://127.0.0.1:{cluster.http_ports[place]}/metrics", timeout=10) as response:
+        return int(re.search(rb"(?m)^raftkv_commands_forwarded_total\S* (\d+)", response.read())[1])
+
+
+class TestInFlight:
+    def test_an_answer_that_is_lost_with_the_leaders_connection_comes_from_the_log(self, one_way):
+        cluster, way, _ = one_way
+        with Wire(cluster.ports[2]) as client, Wire(cluster.ports[0]) as leader:
+            way.swallows = True
+            client.send(resp("INCR", "count"))
+            wait_until(lambda: leader.do("GET", "count") == ("bulk", b"1"), "it is done", within_s=10)
+            way.reset()
+            way.swallows = False
+            assert client.read() == ("integer", 1)
+            assert client.do("INCR", "count") == ("integer", 2)
+
+    @pytest.mark.parametrize("committed", [False, True], ids=["lost with the leader", "committed but unanswered"])
+    def test_every_kind_of_request_gets_its_reply(self, one_way, committed):
+        cluster, way, web = one_way
+        with ExitStack() as stack:
+            pipeline, watcher, script, popper, waiter, reader = (
+                stack.enter_context(Wire(cluster.ports[2])) for _ in range(6)
+            )
+            for words in (("WATCH", "watched"), ("MULTI",), ("INCR", "watched")):
+                assert watcher.do(*words)[0] == "simple"
+            before = _forwarded(cluster, 2)
+            if committed:
                 way.swallows = True
-                client.send(resp("INCR", "count"))
-                wait_until(lambda: leader.do("GET", "count") == ("bulk", b"1"), "it is done", within_s=10)
-                started = time.monotonic()
-                way.reset()
-                way.swallows = False
-                kind, text = client.read()
-                assert (kind, str(text).partition(" ")[0]) == ("error", "UNKNOWN"), text
-                assert time.monotonic() - started < 5, "it was waited for until the timeout"
-                assert client.do("INCR", "count") == ("integer", 2)
+            else:
+                cluster.pause(0)
+            pipeline.send(resp("INCR", "piped") + resp("GET", "piped") + resp("INCR", "piped"))
+            watcher.send(resp("EXEC"))
+            script.send(resp("EVAL", "return redis.call('INCR', KEYS[1])", 1, "scripted"))
+            popper.send(resp("BLPOP", "jobs", 0))
+            waiter.send(resp("BLPOP", "empty", 0))
+            reader.send(resp("GET", "absent"))
+            http = stack.enter_context(ThreadPoolExecutor(1)).submit(web, "POST /counters/web")
+            counters = ("MGET", "piped", "watched", "scripted", "web")
+            expected = ("array", [("bulk", value) for value in (b"2", b"1", b"1", b"1")])
+            if committed:
+                with Wire(cluster.ports[0]) as leader:
+                    wait_until(lambda: leader.do(*counters) == expected, "the writes are committed")
+            else:
+                wait_until(lambda: _forwarded(cluster, 2) >= before + 6, "the writes are forwarded")
+            cluster.kill(0)
+            way.reset()
+            way.swallows = False
+
+            assert [pipeline.read() for _ in range(3)] == [("integer", 1), ("bulk", b"1"), ("integer", 2)]
+            assert watcher.read() == ("array", [("integer", 1)])
+            assert script.read() == ("integer", 1)
+            assert popper.read() == ("array", [("bulk", b"jobs"), ("bulk", b"a")])
+            assert reader.read() == reader.do("GET", "absent")
+            assert http.result().ok["value"] == 1
+            assert reader.do("RPUSH", "empty", "x") == ("integer", 1)
+            assert waiter.read() == ("array", [("bulk", b"empty"), ("bulk", b"x")])
+            assert reader.do(*counters) == expected
+            assert reader.do("LRANGE", "jobs", 0, -1) == ("array", [("bulk", b"b")])
+
+    def test_clients_of_a_leader_that_is_deposed_get_their_replies(self, shared_cluster):
+        cluster = shared_cluster
+        clients = [Pipeliner(port, f"list:{port}") for port in cluster.ports]
+
+        def depose_the_leader() -> None:
+            old = cluster.leader()
+            cluster.pause(old)
+            try:
+                cluster.leader()
+            finally:
+                cluster.resume(old)
+            cluster.wait_ready()
+
+        _drive_through(cluster, depose_the_leader, clients)
+        for client in clients:
+            _check_list(cluster, client)
