@@ -1,26 +1,25 @@
-"""What a server puts around a replica for clients that wait for elements or messages: the production code."""
+"""What a server puts around a replica for forwarded writes, and clients that wait for elements or messages: the production code."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
+from chaos.sim.forwarding import Forwarding
 from chaos.sim.network import Network
 from chaos.sim.node import Node
 from raftkv.consensus.messages import Application, Message
-from raftkv.errors import NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import RaftKVError
 from raftkv.machine.batch import Group, commands_in, encode_group, header
 from raftkv.machine.waiting import OVER
 from raftkv.replicator import Applied
+from raftkv.server.clients import GroupTicket
 from raftkv.server.pubsub import CHANNELS_MARK, Others, PubSub
-from raftkv.server.waits import Standing, Teller, Waiters
+from raftkv.server.waits import WAITS_MARK, Standing, Teller, Waiters
 from raftkv.server.writes import tick_group
 from raftkv.versions import V3
 
-FORWARD_S: Final = 0.001
-"""From a node to its leader, and back."""
-RETRY_S: Final = 0.02
 STEP_S: Final = 0.1
 
 
@@ -34,6 +33,7 @@ class Home:
         self._send = send
         self._inbound: dict[str, int] = {}
         """The epoch of the connection that each node has made to this one."""
+        self.forwarder = Forwarding(member, lambda peer: self.supports(peer, V3), self.send).forwarder
         self.pubsub = PubSub(Others(self, lambda: self._inbound, member.later))
         member.machine.publish = self.pubsub.published_here
         member.replica.on_applied = lambda _seconds: self.pubsub.deliver_held()
@@ -52,6 +52,7 @@ class Home:
 
     def _step(self) -> None:
         self._member.later(STEP_S, self._step)
+        self.forwarder.sweep()
         self.waiters.step(self.term)
         self.teller.step()
 
@@ -72,8 +73,10 @@ class Home:
             return
         if data.startswith(CHANNELS_MARK):
             self.pubsub.others.on_message(peer, data)
-        else:
+        elif data.startswith(WAITS_MARK):
             self.teller.on_message(data)
+        else:
+            self.forwarder.on_parcel(peer, data)
 
     def supports(self, peer: str, _version: int) -> bool:
         return peer in self._inbound and self._network.links[self._member.id, peer].up
@@ -83,6 +86,7 @@ class Home:
 
     def on_link(self, peer: str, *, up: bool) -> None:
         """A connection to a node, or from it, came or went."""
+        self.forwarder.on_link(peer, up)
         self.pubsub.others.on_link(peer, up)
         if up:
             if self._network.links[peer, self._member.id].up and self.supports(peer, V3):
@@ -95,38 +99,7 @@ class Home:
 
     # ------------------------------------------------------------ as a server's forwarder
     def _order(self, group: Group, done: Applied) -> None:
-        """At whoever leads, as soon as somebody does."""
-        member = self._member
-        until = member.monotonic() + member.timing.request_s
-        member.later(0.0, self._ask, encode_group(group), until, done)
-
-    def _ask(self, group: bytes, until: float, done: Applied) -> None:
-        member = self._member
-        leader = member.others.get(member.replica.leader_id)
-        if leader is not None and leader.up and self._meets(leader):
-            member.scheduler.after(FORWARD_S, self._arrive, leader, group, until, done)
-        elif member.monotonic() < until:
-            member.later(RETRY_S, self._ask, group, until, done)
-        else:
-            done(None, NoLeaderError("no leader was found in time"))
-
-    def _arrive(self, leader: Node, group: bytes, until: float, done: Applied) -> None:
-        if leader.up:
-            leader.propose(group, partial(self._answered, leader, group, until, done))
-        elif self.lives:
-            self._member.later(FORWARD_S, done, None, UnknownOutcomeError("the link broke"))
-
-    def _answered(
-        self, leader: Node, group: bytes, until: float, done: Applied, result: Any, error: RaftKVError | None
-    ) -> None:
-        if not self.lives:
-            return
-        if not self._meets(leader):
-            self._member.later(FORWARD_S, done, None, UnknownOutcomeError("the link broke"))
-        elif error is not None and error.definite and self._member.monotonic() < until:
-            self._member.later(RETRY_S, self._ask, group, until, done)
-        else:
-            self._member.later(FORWARD_S, done, result, error)
+        self.forwarder.submit(GroupTicket(group, [], 2, done))
 
     def _meets(self, other: Node) -> bool:
         me = self._member.id

@@ -61,6 +61,8 @@ class Profile:
     """Clients that push elements, each with some that wait for them."""
     publishers: int = 0
     """Clients that publish, each with some that subscribe."""
+    pipelines: int = 0
+    """Plain clients that pipeline their writes through one node."""
     think_s: float = 0.1
     value_bytes: int = 24
     scripts: bool = False
@@ -86,7 +88,7 @@ class Profile:
     @property
     def has_homes(self) -> bool:
         """Whether nodes talk of their clients (:mod:`chaos.sim.home`). That relies on TCP: nothing is lost or overtaken."""
-        return bool(self.waiting or self.publishers)
+        return bool(self.waiting or self.publishers or self.pipelines)
 
 
 _NETWORK: Final = {"partition": 3, "isolate_leader": 2, "one_way": 3, "break": 3, "half_open": 2, "slow_link": 1}
@@ -125,6 +127,7 @@ _ALL: Final = (
     Profile("relaxed", "bounded, local and token reads on nodes that are cut off, stopped or behind", {"isolate_follower": 3, "isolate_leader": 2, "partition": 2, "slow_link": 2, "pause": 3, "kill": 2, "transfer": 1}, 0.6, think_s=0.012, clients=12, relaxed=0.8, hot=0.4, clock_rate=0.05),
     Profile("expiry", "keys that expire and are kept in the last moment, while leaders with other dates come and go", {"transfer": 6, "isolate_leader": 2, "kill_leader": 1, "isolate_follower": 1, "slow_link": 1}, 0.5, expiring=4, skew_ms=3000, clients=2),
     Profile("waiting", "clients that wait for elements, at nodes that are cut off, killed and lead no more", {"kill": 3, "kill_leader": 3, "isolate_leader": 2, "isolate_follower": 2, "partition": 1, "transfer": 3, "power": 1, "power_all": 1, "break": 5, "one_way": 2, "half_open": 2}, 0.5, latency_s=0.004, retain_bytes=0, waiting=2, clients=1, snapshot_entries=60, think_s=0.1, request_s=1.0),
+    Profile("forwarding", "plain clients that pipeline through one node each, while leaders die and links break", {"kill_leader": 4, "isolate_leader": 2, "transfer": 3, "break": 5, "half_open": 1, "one_way": 1, "isolate_follower": 1, "kill": 1}, 0.6, latency_s=0.004, snapshot_entries=80, pipelines=5, clients=1, think_s=0.05, request_s=2.0),
     Profile("channels", "publishers and subscribers, at nodes that are cut off, killed and lead no more", {"kill": 2, "kill_leader": 2, "isolate_leader": 2, "partition": 1, "one_way": 1, "half_open": 1, "transfer": 3, "break": 4}, 0.7, publishers=2, clients=1, snapshot_entries=30, retain_bytes=0, think_s=0.15),
     Profile("rot", "damaged and removed snapshots and logs, beside kills and partitions", {"rot": 4, "rot_log": 3, "lose_log": 2, "kill": 2, "partition": 1, "kill_leader": 1, "power_at_operation": 1}, snapshot_entries=15, retain_bytes=0, drain_s=20.0, think_s=0.04),
     Profile("decay", "damaged and removed logs, while members change and leaders come and go", {"rot_log": 4, "lose_log": 2, "rot": 1, "join": 2, "remove": 1, "isolate_leader": 2, "transfer": 2, "kill_leader": 1, "power_at_operation": 2, "break": 1}, 0.7, reserve=2, drain_s=20.0, snapshot_entries=60, cache_bytes=256, think_s=0.03),

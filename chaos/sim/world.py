@@ -23,6 +23,7 @@ from chaos.sim.jobs import jobs_of
 from chaos.sim.known import judge
 from chaos.sim.member import Member
 from chaos.sim.nemesis import FAULTS
+from chaos.sim.pipelines import Pipeliner
 from chaos.sim.profiles import CHUNK_BYTES, PROFILES, Profile
 from chaos.sim.scene import Scene
 from chaos.sim.scheduler import START_S
@@ -90,12 +91,13 @@ class World(Scene):
         super().__init__(seed, profile, nodes)
         self.only_faults = only_faults
         self.rng = Random(f"{self.label}/faults")  # noqa: S311 -- seeded on purpose
-        self.clients: list[Client | Asking] = [
+        self.clients: list[Client | Asking | Pipeliner] = [
             Client(self, number, KINDS[number % len(KINDS)]) for number in range(profile.clients)
         ]
         self.jobs, waiting = jobs_of(self, profile.waiting)
         self.channels = Channels(self)
         self.clients += expiring_clients(self, profile.expiring) + waiting + self.channels.clients()
+        self.clients += [Pipeliner(self, number) for number in range(profile.pipelines)]
         self.faults: Counter[str] = Counter()
         self.coverage: Counter[coverage.Cell] = Counter()
         self.fault_number = 0
@@ -205,7 +207,12 @@ class World(Scene):
                 raise Violation("left behind", "; ".join(self._state(self.members[one]) for one in self.ids))
             self.scheduler.run_until(self.scheduler.now + SETTLED_POLL_S)
         digests = {
-            one.id: (one.machine.digest(), one.machine.alarms.standing, one.machine.waiting.sum)
+            one.id: (
+                one.machine.digest(),
+                one.machine.alarms.standing,
+                one.machine.waiting.sum,
+                one.machine.origins.sum,
+            )
             for one in map(self.members.__getitem__, self.ids)
         }
         self._require(len(set(digests.values())) == 1, "digest", f"states differ: {digests}")

@@ -1,0 +1,43 @@
+"""The ``forwarding`` profile catches injected bugs. test_simulation.py shows that it passes without them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+
+from chaos.sim.profiles import PROFILES
+from chaos.sim.world import simulate
+from raftkv.errors import UnknownOutcomeError
+from raftkv.machine.origins import Origins, Skipped
+from raftkv.server.writes.forward_session import ForwardSession
+
+SHORT = replace(PROFILES["forwarding"], storm_s=4.0, calm_s=0.5)
+_admit = Origins.admit
+
+
+def admits_duplicates(self, origin, sequence, previous):
+    skipped = _admit(self, origin, sequence, previous)
+    return None if skipped is Skipped.DUPLICATE else skipped
+
+
+def gives_up(self, _peer):
+    for batch in list(self.pending.values()):
+        self._fail(batch, UnknownOutcomeError("the link broke"))
+
+
+BUGS = {
+    "no deduplication": (Origins, "admit", admits_duplicates, {"reply", "applied twice", "stale read"}),
+    "a new leader overtakes its session": (ForwardSession, "has_unapplied", False, {"reply", "order"}),
+    "no resend": (ForwardSession, "link_broke", gives_up, {"failover noticed"}),
+}
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_an_injected_bug_is_caught(bug):
+    owner, name, replacement, kinds = BUGS[bug]
+    with mock.patch.object(owner, name, replacement):
+        found = next((result for seed in range(1, 21) if (result := simulate(seed, SHORT)).violation), None)
+    assert found is not None
+    assert found.kind in kinds, found.violation
