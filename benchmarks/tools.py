@@ -52,13 +52,19 @@ class Sample:
 def build() -> None:
     """Install what is missing (Debian packages) and compile both generators when their source is newer."""
     run([HERE.parent / "tests" / "setup" / "system-packages.sh", "--bench"])
-    BUILD.mkdir(exist_ok=True)
-    loadgen, etcdbench = HERE / "loadgen" / "loadgen.c", HERE / "etcdbench" / "main.go"
-    if _stale(BUILD / "loadgen", loadgen):
-        run(["gcc", "-O2", "-o", BUILD / "loadgen", loadgen, "-lm"])
+    build_loadgen()
+    etcdbench = HERE / "etcdbench" / "main.go"
     if _stale(BUILD / "etcdbench", etcdbench):
         go = {"GOPATH": "/usr/share/gocode", "GO111MODULE": "off", "GOFLAGS": ""}
         run(["go", "build", "-o", BUILD / "etcdbench", etcdbench], env=go)
+
+
+def build_loadgen() -> None:
+    """Compile the RESP load generator when its source is newer."""
+    BUILD.mkdir(exist_ok=True)
+    loadgen = HERE / "loadgen" / "loadgen.c"
+    if _stale(BUILD / "loadgen", loadgen):
+        run(["gcc", "-O2", "-o", BUILD / "loadgen", loadgen, "-lm"])
 
 
 def _stale(made: Path, source: Path) -> bool:
