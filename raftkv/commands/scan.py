@@ -11,7 +11,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from dataclasses import dataclass
 from itertools import accumulate, islice
-from typing import Final
+from typing import Any, Final
 
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.glob import Matcher, compile_glob, literal
@@ -106,16 +106,16 @@ def randomkey(ctx: Context, _argv: Argv) -> Reply:
     db = ctx.db
     if not db.size:
         return None
-    ends = list(accumulate(len(db.bucket(slot)) for slot in range(SLOTS)))
+    buckets = list(map(db.bucket, db.used_slots()))
+    ends = list(accumulate(map(len, buckets)))
     for _ in range(_DRAWS):
-        key = _key_number(db, ends, draw(ctx.rng, db.size))
+        key = _key_number(buckets, ends, draw(ctx.rng, db.size))
         if key in db:
             return key
     return next(db.keys(), None)
 
 
-def _key_number(db: Database, ends: list[int], number: int) -> bytes:
-    """The key at ``number``, counted over all slots; ``ends``: how many keys there are up to each slot's end."""
-    slot = bisect_right(ends, number)
-    bucket = db.bucket(slot)
-    return next(islice(bucket, number - ends[slot] + len(bucket), None))
+def _key_number(buckets: list[dict[bytes, Any]], ends: list[int], number: int) -> bytes:
+    """The key at ``number``, counted over all slots; ``ends``: how many keys there are up to each bucket's end."""
+    at = bisect_right(ends, number)
+    return next(islice(buckets[at], number - ends[at] + len(buckets[at]), None))
