@@ -128,11 +128,11 @@ def parse_seeds(text: str) -> range:
     return seeds
 
 
-def parse_faults(text: str) -> frozenset[int]:
+def parse_faults(text: str, option: str = "--faults") -> frozenset[int]:
     """``1-3,7``, or ``none``."""
     numbers: set[int] = set()
     if text != NO_FAULTS:
-        with _asked_for(f"--faults is {text!r}; allowed: numbers from 1 on as 1-3,7, or {NO_FAULTS}"):
+        with _asked_for(f"{option} is {text!r}; allowed: numbers from 1 on as 1-3,7, or {NO_FAULTS}"):
             for part in text.split(","):
                 first, dash, last = part.partition("-")
                 span = range(int(first), int(last if dash else first) + 1)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from chaos.fuzz.command import fuzz
 from chaos.matrix.command import matrix
 from chaos.run.command import app as chaos_app
 from chaos.sim.command import sim
@@ -354,5 +355,6 @@ app.command("recover", rich_help_panel=RESCUE)(recover)
 app.command("repair", rich_help_panel=RESCUE)(repair)
 app.add_typer(chaos_app, name="chaos", rich_help_panel=PROVE)
 app.command("sim", rich_help_panel=PROVE)(sim)
+app.command("fuzz", rich_help_panel=PROVE)(fuzz)
 app.command("matrix", rich_help_panel=PROVE)(matrix)
 app.command("toxiproxy", rich_help_panel=PROVE)(toxiproxy)

@@ -62,7 +62,7 @@ from raftkv.store import rdb
 from raftkv.store.digest import StateDigest
 from raftkv.store.dump import dump
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
-from raftkv.versions import V1
+from raftkv.versions import V1, V4
 
 SESSION_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """A session's reply is encoded and kept on every replica; a larger one is answered with an error instead."""
@@ -317,6 +317,8 @@ class StateMachine:
         if kind == ALARM:
             changed = self.alarms.apply(_alarm_of(commands), self.stamp_ms)
             self._note_alarms()
+            if context.version >= V4:  # scripts later in this entry must see the alarm, with or without observers
+                context.gate = self.runner
             return changed
         if kind == MODES:
             return self._change_modes(modes_of(commands))

@@ -378,14 +378,14 @@ class Database:
     # ---------------------------------------------------------------- iteration
     def keys(self) -> Iterator[bytes]:
         """All live keys, slot by slot, in insertion order within a slot."""
-        for bucket in self._buckets:
+        for bucket in filter(None, self._buckets):
             for key in bucket:
                 if self._alive(key):
                     yield key
 
     def items(self) -> Iterator[tuple[bytes, Any]]:
         """All keys with values, expired ones too (for snapshots): same order as :meth:`keys`."""
-        for bucket in self._buckets:
+        for bucket in filter(None, self._buckets):
             yield from bucket.items()
 
     def keys_in_slot(self, slot: int) -> list[bytes]:

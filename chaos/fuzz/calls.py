@@ -1,0 +1,245 @@
+"""Generates calls of every data command from its declaration in the command table."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from functools import cache
+from itertools import accumulate
+from random import Random
+from typing import Final, TypeAlias
+
+import raftkv.machine.machine  # noqa: F401 -- fills the command table
+from chaos.fuzz import fixtures, lua, payloads, syntax, words
+from chaos.fuzz.words import Pool
+from raftkv.commands.registry import Argv, Command, all_commands
+from raftkv.store.function_dump import dump_functions
+
+OFFSET_MAX: Final = 70_000
+"""Valid offsets reach 512 MB. Those above this one are lowered, so that several replicas fit in memory."""
+_OFFSET: Final = re.compile(rb"#?([0-9]{5,10})")
+_REPEATS: Final = (0, 0, 0, 1, 1, 2, 4)
+_WEIGHTS: Final = {
+    **dict.fromkeys(("FLUSHALL", "FLUSHDB", "CLEAR", "SWAPDB"), 0.02),
+    "PFSELFTEST": 0.003,
+    **dict.fromkeys(("KEYS", "SCAN", "RANDOMKEY", "PFDEBUG", "PFCOUNT", "PFMERGE"), 0.1),
+    **dict.fromkeys(("FUNCTION FLUSH", "FUNCTION DELETE", "FUNCTION LOAD", "FUNCTION RESTORE", "SCRIPT FLUSH"), 0.2),
+    **dict.fromkeys(("EVAL", "RESTORE", "XADD"), 4.0),
+}
+"""Lower for commands that visit every slot or undo what a case has built; higher for those with the most inputs."""
+_FOCUS_WEIGHT: Final = 12
+
+Emit: TypeAlias = Callable[["Generator", Argv], None]
+"""Appends the words for one part of a syntax."""
+
+
+def data_commands() -> list[Command]:
+    """Every command and sub-command that runs on the keyspace."""
+    found = {one.full_name: one for top in all_commands() for one in (top, *top.subcommands.values())}
+    return [found[name] for name in sorted(found) if found[name].scope == "data"]
+
+
+class Generator:
+    """Draws calls. Each instance favours a few groups of commands and has its own share of boundary values.
+
+    That variety between cases is swarm testing (Groce et al., 2012): a long sequence on one type is likely in some
+    case, where a uniform mix would almost never produce it.
+    """
+
+    def __init__(self, rng: Random, *, without: Sequence[str] = ()) -> None:
+        """``without`` names groups of commands to draw only rarely."""
+        self.rng = rng
+        self.random = rng.random
+        self.boundary_share = rng.choice((0.03, 0.1, 0.1, 0.3))
+        self.repeats = 0
+        """How often this call repeats its lists. One count for all of them makes keys, weights and ids match."""
+        self.keys = 0
+        self.numkeys_at = 0
+        self.costly = False
+        """A large word was drawn since the caller last reset this."""
+        self.legacy = False
+        """The calls are for entries before version 4 (see :func:`chaos.fuzz.lua.unusual_script`)."""
+        self._nested = False
+        self._commands = data_commands()
+        focus = rng.sample(sorted({one.group for one in self._commands} - {*without}), 2)
+        factors = dict.fromkeys(focus, _FOCUS_WEIGHT) | dict.fromkeys(without, 0.05)
+        self._totals = list(accumulate(_weight(one) * factors.get(one.group, 1) for one in self._commands))
+
+    def pick(self, options: Sequence[bytes]) -> bytes:
+        """:meth:`Random.choice`, several times faster."""
+        return options[int(self.random() * len(options))]
+
+    def commands(self, count: int) -> list[Command]:
+        """So many commands, by weight."""
+        return self.rng.choices(self._commands, cum_weights=self._totals, k=count)
+
+    def call(self, command: Command) -> Argv:
+        """A call that follows the command's syntax, sometimes with a mistake."""
+        argv = self.well_formed(command)
+        if self.random() < self.boundary_share:
+            self._mutate(argv)
+        return bounded(command, argv)
+
+    def well_formed(self, command: Command) -> Argv:
+        """A call that follows the command's syntax. Pass it through :func:`bounded` before running it."""
+        name, emit = _compiled(command.full_name)
+        argv = list(name)
+        self.repeats, self.numkeys_at = _REPEATS[int(self.random() * len(_REPEATS))], 0
+        emit(self, argv)
+        self.count_keys(argv)
+        return argv
+
+    def count_keys(self, argv: Argv) -> None:
+        """Fill in ``numkeys``, now that the keys after it are known."""
+        if self.numkeys_at:
+            argv[self.numkeys_at], self.numkeys_at = b"%d" % self.keys, 0
+
+    def nested_call(self) -> Argv:
+        """A call for a script to make."""
+        if self._nested:
+            return [b"PING"]
+        self._nested = True
+        argv = self.call(self.commands(1)[0])
+        self._nested = False
+        return argv
+
+    def _mutate(self, argv: Argv) -> None:
+        draw, at = self.random(), self.rng.randint(1, len(argv))
+        if draw < 0.002:
+            argv[at : at + 1], self.costly = [self.pick(words.COSTLY)], True
+        elif draw < 0.5:
+            argv[at : at + 1] = [self.pick(words.ANY)]
+        elif draw < 0.6:
+            argv.insert(at, self.pick(_literals()))
+        elif draw < 0.7:
+            argv += argv[at : at + 2]
+        elif draw < 0.8:
+            del argv[at : at + self.rng.choice((1, 99))]
+        elif draw < 0.9:
+            argv[at:] = reversed(argv[at:])
+        else:
+            argv[:] = [self.pick((word.lower(), word.capitalize())) if word.isupper() else word for word in argv]
+
+
+def bounded(command: Command, argv: Argv) -> Argv:
+    """The call without an offset that would allocate megabytes. Offsets that the command refuses stay."""
+    if "denyoom" in command.flags and " offset " in command.syntax:
+        for at, word in enumerate(argv):
+            number = _OFFSET.fullmatch(word)
+            if number is not None and OFFSET_MAX < int(number[1]) < 2**32:
+                argv[at] = b"%d" % OFFSET_MAX
+    return argv
+
+
+def _weight(command: Command) -> float:
+    if command.subcommands or command.name == "HELP":
+        return 0.1
+    return _WEIGHTS.get(command.full_name, 1.5 if command.write else 1.0)
+
+
+@cache
+def _literals() -> tuple[bytes, ...]:
+    leaves = {leaf for one in data_commands() for leaf in syntax.leaves(syntax.parse(one.syntax))}
+    return tuple(sorted(leaf for leaf in leaves if isinstance(leaf, bytes)))
+
+
+# ------------------------------------------------------------------ from a syntax to a function
+@cache
+def _compiled(name: str) -> tuple[Argv, Emit]:
+    (command,) = [one for one in data_commands() if one.full_name == name]
+    text = command.syntax.replace("command arg [arg ...]", "script-call").replace("[arg [arg ...]]", "nested-call")
+    return name.encode().split(), _compile(syntax.parse(text), command)
+
+
+def _compile(node: syntax.Node, command: Command) -> Emit:
+    if isinstance(node, bytes):
+        return lambda _generator, argv: argv.append(node)
+    if isinstance(node, str):
+        return _placeholder(node, command)
+    options = [[_compile(part, command) for part in option] for option in node.options]
+    optional, repeated = node.optional, node.repeated
+
+    def emit(generator: Generator, argv: Argv) -> None:
+        random = generator.random
+        for _ in range(generator.repeats if repeated else not optional or random() < 0.4):
+            for part in options[int(random() * len(options))]:
+                part(generator, argv)
+
+    return emit
+
+
+def _placeholder(name: str, command: Command) -> Emit:
+    if name in words.KEY_NAMES:
+        return _key(words.KEYS_BY_GROUP.get(command.group, words.KEYS))
+    for qualified in (f"{command.full_name} {name}", f"{command.group} {name}", name):
+        if qualified in _COMPUTED:
+            return _COMPUTED[qualified]
+        if qualified in _POOLS:
+            return _from_pool(_POOLS[qualified])
+    return _from_pool(Pool(words.ANY, words.ANY))
+
+
+def _key(usual: words.Words) -> Emit:
+    def emit(generator: Generator, argv: Argv) -> None:
+        generator.keys += 1
+        argv.append(generator.pick(usual if generator.random() < 0.95 else words.KEYS))
+
+    return emit
+
+
+def _from_pool(pool: Pool) -> Emit:
+    ordinary, boundary = pool
+
+    def emit(generator: Generator, argv: Argv) -> None:
+        argv.append(generator.pick(boundary if generator.random() < generator.boundary_share else ordinary))
+
+    return emit
+
+
+def _numkeys(generator: Generator, argv: Argv) -> None:
+    generator.numkeys_at, generator.keys = len(argv), 0
+    argv.append(b"")
+
+
+def _nested_call(generator: Generator, argv: Argv) -> None:
+    generator.count_keys(argv)
+    argv += generator.nested_call()
+
+
+def _script_call(generator: Generator, argv: Argv) -> None:
+    name, emit = _compiled(generator.rng.choice(("EVAL", "EVAL", "EVAL_RO", "EVALSHA", "FCALL")))
+    argv += name
+    emit(generator, argv)
+
+
+def _text(usual: words.Words, unusual: Callable[[Random, bool], bytes]) -> Emit:
+    def emit(generator: Generator, argv: Argv) -> None:
+        is_unusual = generator.random() < 2 * generator.boundary_share
+        argv.append(unusual(generator.rng, generator.legacy) if is_unusual else generator.pick(usual))
+
+    return emit
+
+
+def _payload(valid: Callable[[], words.Words]) -> Emit:
+    def emit(generator: Generator, argv: Argv) -> None:
+        argv.append(generator.pick(valid()) if generator.random() < 0.3 else payloads.damaged(generator.rng, valid()))
+        if generator.random() < 0.6:
+            argv.append(b"REPLACE")  # the key or the library nearly always exists
+
+    return emit
+
+
+_POOLS: Final = words.POOLS | {
+    "sha1": Pool(lua.SHAS[:3], lua.SHAS),
+    "function": Pool(lua.FUNCTIONS, words.TEXTS),
+    "library-name": Pool(lua.LIBRARY_NAMES, words.TEXTS),
+}
+_COMPUTED: Final[dict[str, Emit]] = {
+    "numkeys": _numkeys,
+    "nested-call": _nested_call,
+    "script-call": _script_call,
+    "script": _text(lua.SCRIPTS, lua.unusual_script),
+    "function-code": _text(lua.LIBRARIES, lua.unusual_library),
+    "serialized-value": _payload(fixtures.payloads),
+    "scripting serialized-value": _payload(lambda: (dump_functions(lua.LIBRARIES[1:]),)),
+}

@@ -1,0 +1,228 @@
+"""A case is a list of steps, each of which is one log entry with its index and time."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Sequence
+from itertools import count
+from random import Random
+from typing import Final, NamedTuple
+
+from chaos.fuzz import fixtures, words
+from chaos.fuzz.calls import Generator
+from raftkv.commands.registry import Argv, lookup
+from raftkv.errors import CommandError
+from raftkv.machine import batch, memory, waiting
+from raftkv.machine.batch import Group, Run, Watched, commands_in
+from raftkv.machine.receipts import once
+from raftkv.machine.sessions import Sessions
+from raftkv.protocol.encoder import encode_commands
+from raftkv.versions import LATEST, V3, V4
+
+_PAUSES_MS: Final = (0, 0, 1, 1, 10, 60, 400, 1100, -50)
+"""Between two entries. A new leader's clock may be behind."""
+_SESSION_TTL_MS: Final = 3_600_000
+_HOME: Final = b"n1"
+_KIND_NAMES: Final = {
+    getattr(batch, name): name.lower() for name in ("PLAIN", "TXN", "OPEN", "WATCH", "ALARM", "WAITING", "ORDER")
+}
+
+
+class Step(NamedTuple):
+    """One log entry. Index and time are absolute, so removing other steps does not change them."""
+
+    position: int
+    """The log index."""
+    stamp_ms: int
+    version: int
+    groups: Sequence[Group]
+    reads: Sequence[Argv] = ()
+    """Served by the leader after the entry, outside the log."""
+    fault: bool = False
+    """Before the entry a replica restarts from a snapshot; in an eventual database a link may change instead."""
+
+    def entry(self) -> bytes:
+        """As the log stores it."""
+        return batch.header(self.stamp_ms, self.version) + b"".join(map(batch.encode_group, self.groups))
+
+
+def group_of(kind: int, database: int, commands: Sequence[Argv]) -> Group:
+    """A group of these commands."""
+    return Group(kind, database, len(commands), encode_commands(commands))
+
+
+class CaseWriter:
+    """Generates the steps of one case."""
+
+    def __init__(self, rng: Random, *, without: Sequence[str] = ()) -> None:
+        self._rng = rng
+        self._generator = Generator(rng, without=without)
+        self._index = 1
+        self._sequence = 0
+        self._written = 0
+        self._end_of_limit: Group | None = None
+        self._blocking = [one for one in self._generator.commands(300) if one.blocking is not None]
+        self._session = bytes.fromhex(Sessions().open(1, 0, _SESSION_TTL_MS, words.START_MS).decode())
+
+    def log(self, commands: int, version: int | None = None) -> list[Step]:
+        """Entries with every kind of group. Without a ``version`` some logs begin before the last upgrade."""
+        rng = self._rng
+        upgrade_at = commands // 2 if rng.random() < 0.1 else 0
+        opening = Group(batch.OPEN, 0, 0, b"", numbers=(_SESSION_TTL_MS,))
+        steps = [Step(1, words.START_MS, version or V3, [opening, self._fixtures()])]
+        while self._written < commands:
+            self._index += 1
+            now = version or (V3 if self._written < upgrade_at else LATEST)
+            self._generator.legacy = now < V4
+            groups = [group for _ in range(rng.randint(1, 12)) for group in self._requests()]
+            self._add_limits(groups, now)
+            reads = [self._generator.call(one) for one in self._generator.commands(3) if not one.write]
+            self._written += len(reads)
+            stamp_ms = steps[-1].stamp_ms + rng.choice(_PAUSES_MS)
+            steps.append(Step(self._index, stamp_ms, now, groups, reads, rng.random() < 0.02))
+        return steps
+
+    def pipelines(self, commands: int, fault_share: float = 0.0) -> list[Step]:
+        """Entries of one pipeline each."""
+        steps = [Step(1, words.START_MS, LATEST, [self._fixtures()])]
+        while self._written < commands:
+            group = group_of(batch.PLAIN, self._database(), self._calls())
+            stamp_ms = steps[-1].stamp_ms + abs(self._rng.choice(_PAUSES_MS))
+            steps.append(Step(len(steps) + 1, stamp_ms, LATEST, [group], (), self._rng.random() < fault_share))
+        return steps
+
+    def _fixtures(self) -> Group:
+        return group_of(batch.PLAIN, 0, [argv for some in (*fixtures.SMALL, fixtures.DEFINITIONS) for argv in some])
+
+    def _database(self) -> int:
+        return int(self._rng.random() < 0.05)
+
+    def _calls(self) -> list[Argv]:
+        rng, generator = self._rng, self._generator
+        calls = [generator.call(one) for one in generator.commands(rng.randint(1, 16))]
+        self._written += len(calls)
+        draw = rng.random()
+        if generator.costly:  # a large value would slow down the rest of the case
+            generator.costly = False
+            calls.append([b"DEL", *words.KEYS])
+        elif draw < 0.3:
+            calls += rng.choice(fixtures.SMALL)
+        elif draw < 0.305:
+            calls += rng.choice((*fixtures.LARGE, fixtures.DEFINITIONS))
+        return calls
+
+    def _requests(self) -> list[Group]:
+        rng, database = self._rng, self._database()
+        draw = rng.random()
+        if draw < 0.6:
+            return [group_of(batch.PLAIN, database, self._calls())]
+        if draw < 0.68:
+            return self._transaction(database)
+        if draw < 0.76:
+            return self._in_session(database)
+        if draw < 0.8:
+            name, calls = b"%d" % rng.randrange(8), self._calls()
+            return [once(b"user", name, b"", calls, database=database, proto=3, window_ms=99, room=20_000)]
+        if draw < 0.84:
+            return [group_of(batch.WATCH, database, [rng.sample(words.KEYS, 6)])]
+        if draw < 0.86:
+            return [memory.evicting(database, rng.sample(words.KEYS, 2), 0, expiring=rng.random() < 0.5)]
+        return self._waiting(database)
+
+    def _transaction(self, database: int) -> list[Group]:
+        rng, calls = self._rng, self._calls()
+        if rng.random() < 0.1:
+            calls.insert(rng.randrange(len(calls)), [b"SELECT", rng.choice((b"0", b"1", b"16"))])
+        watches = (Watched(database, rng.choice(words.KEYS), max(self._index - 2, 0)),) if rng.random() < 0.3 else ()
+        return [group_of(batch.TXN, database, calls)._replace(watches=watches)]
+
+    def _in_session(self, database: int) -> list[Group]:
+        """Requests of a client session; the last one may be a retry."""
+        calls = self._calls()
+        groups = [group_of(batch.TXN, database, calls[1:])] if calls[1:] else []
+        groups.append(group_of(batch.PLAIN, database, calls[:1]))
+        for at, group in enumerate(groups):
+            self._sequence += 1
+            groups[at] = group._replace(run=Run(self._session, self._sequence, max(self._sequence - 3, 0)))
+        return groups + groups[-1:] * (self._rng.random() < 0.2)
+
+    def _waiting(self, database: int) -> list[Group]:
+        rng, client = self._rng, self._rng.randrange(4)
+        turn = self._index - rng.randrange(2)
+        if rng.random() < 0.3 or not self._blocking:
+            ends = (
+                waiting.leaving(_HOME, client, turn - 1),
+                waiting.unblocking(_HOME, client, turn, error=rng.random() < 0.5),
+                waiting.gone(_HOME, [(client, turn)]),
+            )
+            return [rng.choice(ends)]
+        argv = self._generator.call(rng.choice(self._blocking))
+        self._written += 1
+        try:
+            blocking = lookup(argv).blocking
+            timeout_ms = None if blocking is None else blocking.timeout_ms(argv)
+        except CommandError:
+            timeout_ms = None
+        if timeout_ms is None:  # a server logs such a call like any other
+            return [group_of(batch.PLAIN, database, [argv])]
+        return [waiting.asking(_HOME, client, self._index, timeout_ms, database, argv)]
+
+    def _add_limits(self, groups: list[Group], version: int) -> None:
+        """Sometimes memory or a disk is full, from somewhere in this entry to somewhere in the next."""
+        at, draw = self._rng.randint(0, len(groups)), self._rng.random()
+        if self._end_of_limit is not None:
+            groups.insert(at, self._end_of_limit)
+            self._end_of_limit = None
+        elif draw < 0.02:
+            groups.insert(at, memory.filling(full=True))
+            self._end_of_limit = memory.filling(full=False)
+        elif draw < 0.04:
+            # Before version 4, replicas disagree on whether scripts see an alarm that their own entry raised.
+            raised = group_of(batch.ALARM, 0, [[b"RAISE", b"n2", b"NOSPACE", b"full"]])
+            groups.insert(at if version >= V4 else len(groups), raised)
+            self._end_of_limit = group_of(batch.ALARM, 0, [[b"CLEAR", b"n2", b"NOSPACE"]])
+
+
+# ------------------------------------------------------------------ parts of a case
+def _is_divisible(group: Group) -> bool:
+    return group.kind in {batch.PLAIN, batch.TXN}
+
+
+def size_of(steps: Sequence[Step]) -> int:
+    """How many items :func:`select` numbers: commands, other groups, reads and faults."""
+    groups = sum(group.commands if _is_divisible(group) else 1 for step in steps for group in step.groups)
+    return groups + sum(len(step.reads) + step.fault for step in steps)
+
+
+def select(steps: Sequence[Step], kept: Container[int]) -> list[Step]:
+    """The case with only the items that have these numbers, counted from 1."""
+    numbers = count(1)
+    found = []
+    for step in steps:
+        fault = step.fault and next(numbers) in kept
+        groups = []
+        for group in step.groups:
+            if not _is_divisible(group):
+                groups += [group] * (next(numbers) in kept)
+            elif commands := [argv for argv in commands_in(group) if next(numbers) in kept]:
+                groups.append(group._replace(commands=len(commands), data=encode_commands(commands)))
+        reads = [argv for argv in step.reads if next(numbers) in kept]
+        if fault or groups or reads:
+            found.append(step._replace(groups=groups, reads=reads, fault=fault))
+    return found
+
+
+def show(argv: Argv) -> str:
+    """A command for a report, with long words cut."""
+    return " ".join(repr(word)[1:] if len(word) < 400 else f"<{word[:20]!r}... {len(word)} bytes>" for word in argv)
+
+
+def describe(steps: Sequence[Step]) -> Iterator[str]:
+    """A case for a report, line by line."""
+    for step in steps:
+        fault = ", after a fault" if step.fault else ""
+        yield f"entry {step.position}, version {step.version}, at {step.stamp_ms - words.START_MS} ms{fault}"
+        for group in step.groups:
+            session = "" if group.run is None else f", session request {group.run.sequence}"
+            yield f"  {_KIND_NAMES[group.kind]}, database {group.database}{session}"
+            yield from (f"    {show(argv)}" for argv in commands_in(group))
+        yield from (f"  read: {show(argv)}" for argv in step.reads)

@@ -1,0 +1,108 @@
+"""Checks of replies and of round trips through snapshots, RDB files and DUMP."""
+
+from __future__ import annotations
+
+import io
+import re
+from typing import Any, Final
+
+from raftkv.commands.registry import Context, lookup
+from raftkv.errors import CommandError
+from raftkv.machine.machine import StateMachine
+from raftkv.store import rdb, rebuild
+from raftkv.store.digest import digest_of
+from raftkv.store.keyspace import Keyspace, type_name
+from raftkv.store.rdb_reader import RdbReader, Source
+from raftkv.store.stream import Stream
+
+_LONG_INTEGER: Final = re.compile(rb"\r\n:(-?[0-9]{19,})(?=\r\n)")
+
+
+class CheckError(Exception):
+    """A check failed. ``kind`` is the same for every instance of one defect, which is what shrinking preserves."""
+
+    def __init__(self, kind: str, detail: str = "") -> None:
+        super().__init__(f"{kind}: {detail}" if detail else kind)
+        self.kind = kind
+
+
+def check_equal(kind: str, expected: object, found: object) -> None:
+    """Raise CheckError, with the text around the first difference, unless the two are equal."""
+    if expected != found:
+        one, other = repr(expected), repr(found)
+        at = next((at for at, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1]), 0)
+        around = slice(max(at - 60, 0), at + 100)
+        raise CheckError(kind, f"{one[around]} != {other[around]}")
+
+
+def check_replies(raw: bytes, *, integers: bool = True) -> None:
+    """Encoded replies report no internal error, and hold no integer that a client could not parse."""
+    if (at := raw.find(b"internal error")) >= 0:
+        raise CheckError("internal error", repr(raw[max(at - 20, 0) : at + 200]))
+    if integers:
+        for digits in _LONG_INTEGER.findall(b"\r\n" + raw):
+            if not -(2**63) <= int(digits) < 2**63:
+                raise CheckError("integer reply beyond 64 bits", digits.decode())
+
+
+def state_of(machine: StateMachine) -> tuple[object, ...]:
+    """The replicated state, with the keys as their digest."""
+    parts = {name: part.packed() for name, part in machine.parts.items()}
+    return machine.digest(), parts, machine.waiting.packed(), machine.sessions.by_id, machine.watches.by_key
+
+
+def check_digest_cache(machine: StateMachine) -> None:
+    """The cached digest is that of the data: every change marked its slot."""
+    check_equal("a change did not mark its slot", digest_of(machine.keyspace), machine.digest()[0])
+
+
+# ------------------------------------------------------------------ Redis' formats
+def _content(value: Any) -> object:
+    """What must survive Redis' formats.
+
+    They do not keep a stream's blocks, consumers' times, counters beyond 63 bits or deliveries of deleted entries.
+    """
+    if isinstance(value, Stream):
+        groups = {
+            name: (
+                group.last_id,
+                sorted(group.consumers),
+                [(one.entry_id, one.consumer.name) for one in group.pending() if one.entry_id in value],
+            )
+            for name, group in value.groups.items()
+        }
+        return list(value), value.last_id, groups
+    return type_name(value), rebuild.elements_of(value)
+
+
+def _contents(keyspace: Keyspace) -> dict[tuple[int, bytes], tuple[object, int | None]]:
+    return {
+        (number, key): (_content(value), expiry_ms)
+        for number, database in enumerate(keyspace.databases)
+        if database.size
+        for key, value, expiry_ms in rebuild.live(database)
+    }
+
+
+def check_redis_formats(keyspace: Keyspace) -> None:
+    """The keys come back from an RDB file, as an import reads it, and from DUMP and RESTORE."""
+    expected = _contents(keyspace)
+    reader = RdbReader(Source(io.BytesIO(b"".join(rdb.dump(keyspace.databases, {}))), "the RDB file"))
+    pieces = [one for one in reader if isinstance(one, rebuild.Piece)]
+    imports = [(one.database, argv) for one in pieces for argv in rebuild.commands(one)]
+    restores = []
+    for (number, key), (_, expiry_ms) in expected.items():
+        payload = rdb.payload(keyspace[number].raw(key))
+        restores.append((number, [b"RESTORE", key, b"%d" % (expiry_ms or 0), payload, b"ABSTTL"]))
+    copy = Keyspace()
+    copy.now_ms = keyspace.now_ms
+    for kind, commands in (("RDB round trip", imports), ("DUMP round trip", restores)):
+        for number, argv in commands:
+            try:
+                lookup(argv).function(Context(copy, number), argv)
+            except CommandError as error:
+                raise CheckError(f"{kind} is refused", f"{argv[0].decode()} {argv[1]!r}: {error}") from error
+        found = _contents(copy)
+        for place in sorted({*expected, *found}):
+            check_equal(f"{kind} differs", (place, expected.get(place)), (place, found.get(place)))
+            copy[place[0]].delete(place[1])

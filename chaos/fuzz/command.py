@@ -1,0 +1,63 @@
+"""The options of ``raftkv fuzz``, apart from the fuzzer so that ``raftkv --help`` does not load it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftkv.errors import ConfigError
+
+
+def fuzz(
+    seeds: Annotated[str, typer.Option("--seeds", metavar="N|A..B", help="One case per seed.")] = "1..50",
+    commands: Annotated[
+        int | None, typer.Option("--commands", metavar="N", help="Run so many commands, from the first seed on.")
+    ] = None,
+    length: Annotated[int, typer.Option("--length", metavar="N", help="Commands in a case.")] = 2000,
+    mode: Annotated[
+        str,
+        typer.Option(
+            "--mode",
+            metavar="NAME",
+            help="replicated: three replicas of one log; single: one command at a time; eventual: an eventual database; "
+            "mixed: those three in turn; process: against a process without the C extension; release: against --release.",
+        ),
+    ] = "mixed",
+    release: Annotated[
+        Path | None,
+        typer.Option("--release", metavar="DIR", help="The source tree of a release with cluster version 3."),
+    ] = None,
+    only: Annotated[
+        str | None,
+        typer.Option("--only", metavar="1-3,7", help="Only these items of the case, as a report lists them."),
+    ] = None,
+    jobs: Annotated[int, typer.Option("--jobs", metavar="N", help="Processes that share the cases.")] = 1,
+    shrink: Annotated[
+        int, typer.Option("--shrink", metavar="RUNS", help="Runs to spend on shrinking a failure.")
+    ] = 400,
+) -> None:
+    """Apply generated commands to replicas that must agree, and check digests, snapshots and RDB files.
+
+    Exit code 1 when a case fails. Each distinct failure is shrunk and printed with the command that replays it.
+    """
+    from chaos.fuzz import modes, search
+    from chaos.sim import plan
+
+    plan.within("--jobs", jobs, 1, plan.JOBS_MAX)
+    plan.within("--shrink", shrink, 0, plan.SHRINK_RUNS_MAX)
+    plan.within("--length", length, 1, 100_000)
+    plan.within("--commands", commands, 1, 10**9)
+    if mode not in {modes.MIXED, *modes.MODES}:
+        raise ConfigError(f"--mode is {mode!r}; allowed: {', '.join((modes.MIXED, *modes.MODES))}")
+    if (mode == "release") != (release is not None):
+        raise ConfigError("--mode release and --release need each other")
+    if release is not None and not (release / "raftkv" / "machine").is_dir():
+        raise ConfigError(f"--release is {release}, which is not a source tree of raftkv; extract one with git archive")
+    chosen = plan.parse_seeds(seeds)
+    if commands is not None:
+        chosen = range(chosen.start, chosen.start - (-commands // length))
+    cases = [modes.Case.of(mode, seed, length, release) for seed in chosen]
+    items = None if only is None else plan.parse_faults(only, "--only")
+    raise typer.Exit(1 if search.search(cases, jobs=jobs, shrink_runs=shrink, only=items) else 0)

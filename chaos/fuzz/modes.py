@@ -1,0 +1,68 @@
+"""The ways to fuzz: how each one generates a case, and how it runs one."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Sequence
+from pathlib import Path
+from random import Random
+from typing import Final, NamedTuple
+
+from chaos.fuzz import eventual, processes, replicated, single
+from chaos.fuzz.cases import CaseWriter, Step
+from chaos.fuzz.checks import CheckError
+from raftkv.eventual.runner import ABSENT
+from raftkv.versions import V3
+
+MODES: Final = ("replicated", "single", "eventual", "process", "release")
+MIXED: Final = "mixed"
+"""Chooses one of the modes that need no other process, by the seed."""
+_MIX: Final = ("single", "replicated", "eventual", "replicated")
+
+
+class Failure(NamedTuple):
+    """Why a case failed. ``kind`` identifies the defect."""
+
+    kind: str
+    report: str
+
+
+class Case(NamedTuple):
+    """Everything that a case's steps follow from."""
+
+    mode: str
+    seed: int
+    length: int
+    """About how many commands are generated; those that set keys up come on top."""
+    release: Path | None = None
+
+    @classmethod
+    def of(cls, mode: str, seed: int, length: int, release: Path | None = None) -> Case:
+        """Resolves :data:`MIXED`."""
+        return cls(_MIX[seed % len(_MIX)] if mode == MIXED else mode, seed, length, release)
+
+    def steps(self) -> list[Step]:
+        """The same in every process."""
+        rng = Random(f"{self.mode}/{self.seed}")  # noqa: S311 -- seeded on purpose
+        if self.mode == "eventual":
+            return CaseWriter(rng, without=tuple(ABSENT)).pipelines(self.length, fault_share=0.1)
+        if self.mode == "single":
+            return CaseWriter(rng).pipelines(self.length)
+        return CaseWriter(rng).log(self.length, V3 if self.mode == "release" else None)
+
+    def failure(self, steps: Sequence[Step]) -> Failure | None:
+        """Run these steps, which are the case's or some of them."""
+        try:
+            if self.mode in {"process", "release"}:
+                processes.run(steps, self.release)
+            else:
+                {"replicated": replicated, "single": single, "eventual": eventual}[self.mode].run(steps)
+        except CheckError as error:
+            return Failure(error.kind, str(error))
+        except Exception as error:  # noqa: BLE001 -- whatever the code under test raises is a finding
+            cause = error
+            while isinstance(cause.__cause__, Exception):
+                cause = cause.__cause__
+            place = "".join(f" in {frame.name}" for frame in traceback.extract_tb(cause.__traceback__)[-1:])
+            return Failure(type(cause).__name__ + place, "".join(traceback.format_exception(error, limit=-6)).rstrip())
+        return None

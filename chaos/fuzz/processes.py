@@ -1,0 +1,49 @@
+"""Compares this process with another one that applies the same log.
+
+The other process uses the Python form of the fast path and its own hash seed. It runs this code or an earlier release.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import raftkv
+from chaos.fuzz import replay
+from chaos.fuzz.cases import Step
+from chaos.fuzz.checks import CheckError, check_equal
+
+
+def run(steps: Sequence[Step], release: Path | None = None) -> None:
+    """Raises CheckError when replies or digests differ.
+
+    ``release`` is a source tree. Entries that halt it were never acknowledged, and are left out.
+    """
+    log = [(step.position, step.entry()) for step in steps]
+    environment = {
+        "PYTHONPATH": str(release or Path(raftkv.__file__).parents[1]),
+        "PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1",
+        "RAFTKV_FAST_PATH": "python",
+    }
+    done = subprocess.run(
+        [sys.executable, "-P", replay.__file__],
+        input=json.dumps([(index, entry.hex()) for index, entry in log]),
+        env=os.environ | environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if done.returncode:
+        raise CheckError("the other process failed", done.stderr[-2000:])
+    theirs, halts = json.loads(done.stdout)
+    if halts and release is None:
+        raise CheckError("the other process halted", str(halts[0]))
+    halted = dict(halts)
+    ours = replay.outcomes(one for one in log if one[0] not in halted)
+    for (their_digest, *their_replies), (digest, *replies) in zip(theirs, ours, strict=True):
+        check_equal("the other process replies differently", their_replies, replies)
+        check_equal("the other process has another state", their_digest, digest)

@@ -1,0 +1,46 @@
+"""A program that applies a log with whichever raftkv is on its path, for :mod:`chaos.fuzz.processes`.
+
+It imports only what every release since cluster version 3 has. Input and output are JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import sys
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from raftkv.machine.machine import StateMachine
+from raftkv.protocol.encoder import encode
+
+
+def _text(result: Any) -> str:
+    return repr(result if type(result) is tuple else encode(result, 3))
+
+
+def outcomes(log: Iterable[tuple[int, bytes]]) -> Iterator[list[str]]:
+    """For each entry: the digest after it, then the result of each group."""
+    machine = StateMachine()
+    for index, entry in log:
+        results = machine.apply(index, entry)
+        yield [machine.digest()[0], *map(_text, results)]
+
+
+def main() -> None:
+    """Print the outcomes, and the entries that raised. Such an entry is removed and the log is applied again."""
+    logging.disable()
+    log = [(index, bytes.fromhex(entry)) for index, entry in json.load(sys.stdin)]
+    halts: list[tuple[int, str]] = []
+    while True:
+        found: list[list[str]] = []
+        try:
+            found.extend(outcomes(log))
+            break
+        except Exception as error:  # noqa: BLE001 -- a node would halt here, whatever it is
+            halts.append((log.pop(len(found))[0], repr(error)))
+    json.dump([found, halts], sys.stdout)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,109 @@
+"""Applies a log to three replicas with different pasts, which must give the same replies and hold the same state."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+from typing import Any, NamedTuple
+
+from chaos.fuzz.cases import Step
+from chaos.fuzz.checks import check_digest_cache, check_equal, check_redis_formats, check_replies, state_of
+from raftkv.commands.registry import Argv
+from raftkv.fast import Ledger
+from raftkv.machine.batch import PLAIN, Group
+from raftkv.machine.events import Events
+from raftkv.machine.machine import StateMachine
+from raftkv.protocol.encoder import encode, encode_many
+from raftkv.versions import V4
+
+
+class _Pipeline(NamedTuple):
+    """A client that waits for encoded replies. Implements :class:`raftkv.machine.answers.Asker`."""
+
+    raw: Any
+    count: int  # type: ignore[assignment]  # hides tuple.count, which is not needed
+    database: int
+    proto: int
+    parsed: list[Argv] | None = None
+    encoded: bool = True
+    room: int = 1 << 30
+
+
+def _is_pipeline(group: Group) -> bool:
+    return group.kind == PLAIN and group.run is None
+
+
+def _encoded(group: Group, result: Any, proto: int) -> bytes:
+    if _is_pipeline(group):
+        return encode_many(result, proto)
+    return bytes(result[proto - 2]) if group.run is not None and type(result) is tuple else encode(result, proto)
+
+
+def _index_entries(machine: StateMachine) -> list[object]:
+    """The contents of all JSON indexes, which no digest covers."""
+    found = [database.collections for database in machine.keyspace.databases if database.collections is not None]
+    collections = [collection for one in found for collection in one.by_name.values()]
+    return [(list(one.keys), [list(index.entries) for index in one.indexes]) for one in collections]
+
+
+class Replicas:
+    """The three replicas.
+
+    * ``leader`` runs pipelines through the fast path, accounts for memory and serves reads between entries.
+    * ``observed`` runs every command through its Python function, with keyspace notifications on.
+    * ``follower`` discards the replies to pipelines, and restarts from another replica's snapshot at each fault.
+    """
+
+    def __init__(self) -> None:
+        self.leader, self.observed = StateMachine(), StateMachine()
+        self.follower = StateMachine(answers_all=False)
+        self.observed.observe(Events(lambda: self.observed.keyspace, lambda *_: None), wanted=True)
+        self.leader.keyspace.databases[0].ledger = Ledger(1)
+
+    def apply(self, step: Step) -> None:
+        """Apply one entry everywhere and compare."""
+        if step.fault:
+            self.check_round_trips(self.leader if step.position % 2 else self.observed)
+        entry, index, proto = step.entry(), step.position, 2 + step.position % 2
+        results = zip(step.groups, self.observed.apply(index, entry), strict=True)
+        expected = [_encoded(group, result, proto) for group, result in results]
+        check_replies(b"".join(expected), integers=step.version >= V4)
+        check_equal("the leader replies differently", expected, self._apply_as_leader(step, entry, proto))
+        for group, reply, result in zip(step.groups, expected, self.follower.apply(index, entry), strict=True):
+            if not _is_pipeline(group):
+                check_equal("the follower replies differently", reply, _encoded(group, result, proto))
+        if step.reads:
+            rng = Random(index)  # noqa: S311 -- seeded on purpose
+            check_replies(encode_many(self.leader.read(0, step.reads, step.stamp_ms + 50, rng), proto))
+        state = state_of(self.observed)
+        check_equal("the leader's state differs", state, state_of(self.leader))
+        check_equal("the follower's state differs", state, state_of(self.follower))
+        for database in self.leader.keyspace.databases:
+            if database.ledger is not None:
+                check_equal("memory accounting has other keys", database.size, len(database.ledger))
+
+    def _apply_as_leader(self, step: Step, entry: bytes, proto: int) -> list[bytes]:
+        self.leader.prepare(entry, [[_Pipeline(one.data, one.commands, one.database, proto)] for one in step.groups])
+        results: list[Any] = self.leader.apply(step.position, entry)
+        return [
+            getattr(result[0], "replies", result[0]) if _is_pipeline(group) else _encoded(group, result, proto)
+            for group, result in zip(step.groups, results, strict=True)
+        ]
+
+    def check_round_trips(self, source: StateMachine) -> None:
+        """Restart the follower from a snapshot of ``source``, and pass that state through Redis' formats."""
+        for machine in (self.leader, self.observed, self.follower):
+            check_digest_cache(machine)
+        self.follower = StateMachine(answers_all=False)
+        self.follower.load(source.dump())
+        check_equal("snapshot round trip differs", state_of(source), state_of(self.follower))
+        check_equal("an index differs from one that is rebuilt", _index_entries(source), _index_entries(self.follower))
+        check_redis_formats(source.keyspace)
+
+
+def run(steps: Sequence[Step]) -> None:
+    """Raises CheckError, or whatever the code under test raises."""
+    replicas = Replicas()
+    for step in steps:
+        replicas.apply(step)
+    replicas.check_round_trips(replicas.leader)

@@ -1,0 +1,117 @@
+"""Runs cases on several processes, and reports each distinct failure once, shrunk."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import resource
+import shlex
+import signal
+import time
+from collections import Counter
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
+from typing import Final
+
+from chaos.fuzz.cases import Step, describe, select, size_of
+from chaos.fuzz.checks import CheckError
+from chaos.fuzz.modes import Case, Failure
+from chaos.fuzz.shrink import shrink
+
+MEMORY_BYTES_MAX: Final = 2 << 30
+CPU_S_PER_COMMAND: Final = 0.03
+"""Hundreds of times the average. A case that takes longer, and more than CPU_S_MIN, is taken to be in an endless loop."""
+CPU_S_MIN: Final = 30.0
+_SHOWN_ITEMS_MAX: Final = 60
+_PROGRESS_S: Final = 30.0
+
+
+def replay_command(case: Case, only: Sequence[int] = ()) -> str:
+    """The command line that runs the case, or these items of it, again."""
+    words = ["raftkv", "fuzz", "--mode", case.mode, "--seeds", str(case.seed), "--length", str(case.length)]
+    if case.release is not None:
+        words += ["--release", str(case.release)]
+    if only:
+        kept = set(only)
+        spans = zip([n for n in only if n - 1 not in kept], [n for n in only if n + 1 not in kept], strict=True)
+        words += ["--only", ",".join(str(first) if first == last else f"{first}-{last}" for first, last in spans)]
+    return shlex.join(words)
+
+
+def _failure(case: Case, steps: Sequence[Step]) -> Failure | None:
+    """Run the steps with a limit on CPU time."""
+
+    def interrupt(*_: object) -> None:
+        raise CheckError("the case does not end")
+
+    previous = signal.signal(signal.SIGVTALRM, interrupt)
+    signal.setitimer(signal.ITIMER_VIRTUAL, max(case.length * CPU_S_PER_COMMAND, CPU_S_MIN))
+    try:
+        return case.failure(steps)
+    finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        signal.signal(signal.SIGVTALRM, previous)
+
+
+def report(case: Case, failure: Failure, shrink_runs: int, only: frozenset[int] | None = None) -> str:
+    """The failure of a case, the fewest of its items that show it, and the command that replays those."""
+    steps = case.steps()
+    numbers = sorted(only) if only is not None else range(1, size_of(steps) + 1)
+
+    def fails(places: list[int]) -> bool:
+        nonlocal failure
+        found = _failure(case, select(steps, {numbers[place - 1] for place in places}))
+        if found is None or found.kind != failure.kind:
+            return False
+        failure = found
+        return True
+
+    kept = [numbers[place - 1] for place in shrink(len(numbers), fails, shrink_runs)]
+    shown = describe(select(steps, set(kept))) if len(kept) <= _SHOWN_ITEMS_MAX else [f"{len(kept)} items remain"]
+    return "\n".join(
+        [f"seed {case.seed}, {case.mode}: {failure.report}", *shown, f"replay: {replay_command(case, kept)}"]
+    )
+
+
+def _prepare_worker() -> None:
+    resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    logging.disable()  # scripts log
+    gc.freeze()
+    gc.set_threshold(200_000)  # each database allocates 16384 dicts, which would start a collection every time
+
+
+def _run(case: Case, only: frozenset[int] | None) -> tuple[Failure | None, float]:
+    """The failure, if any, and the CPU seconds that the case took."""
+    started = time.process_time()
+    steps = case.steps()
+    failure = _failure(case, steps if only is None else select(steps, only))
+    gc.collect()
+    return failure, time.process_time() - started
+
+
+def search(cases: Sequence[Case], *, jobs: int, shrink_runs: int, only: frozenset[int] | None = None) -> int:
+    """Run the cases and print what they find. Returns the number of those that failed."""
+    kinds: Counter[str] = Counter()
+    commands, cpu_s, printed_at = 0, 0.0, time.monotonic()
+    reports = []
+    with (
+        ProcessPoolExecutor(jobs, initializer=_prepare_worker) as runners,
+        ProcessPoolExecutor(1, initializer=_prepare_worker) as shrinker,
+    ):
+        for case, (failure, seconds) in zip(cases, runners.map(_run, cases, [only] * len(cases)), strict=True):
+            commands, cpu_s = commands + case.length, cpu_s + seconds
+            if failure is not None:
+                kinds[failure.kind] += 1
+                if kinds[failure.kind] == 1:
+                    print(f"found {failure.kind}: {replay_command(case)}", flush=True)
+                    reports.append(shrinker.submit(report, case, failure, shrink_runs, only))
+            if time.monotonic() - printed_at > _PROGRESS_S:
+                printed_at = time.monotonic()
+                print(f"seed {case.seed}: {commands:,} commands, {kinds.total()} failed cases", flush=True)
+        for one in reports:
+            print(f"\n{one.result()}\n", flush=True)
+    for kind, count in kinds.most_common():
+        print(f"{count:6} {kind}")
+    rate = f"{commands / cpu_s:,.0f} commands per CPU second"
+    print(f"{len(cases):,} cases, {commands:,} commands, {rate}: {kinds.total() or 'none'} failed")
+    return kinds.total()

@@ -1,0 +1,73 @@
+"""Runs commands one at a time on one keyspace, and checks the rules that every command function must follow."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from chaos.fuzz.cases import Step, show
+from chaos.fuzz.checks import CheckError, check_equal, check_redis_formats, check_replies
+from raftkv.access.scripts import SCRIPTS
+from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.errors import CommandError
+from raftkv.machine.batch import commands_in
+from raftkv.protocol.encoder import encode
+from raftkv.protocol.replies import Reply
+from raftkv.store.digest import slot_digest
+from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import key_slot
+
+
+class CheckedKeyspace:
+    """A keyspace that records which keys each command reports as changed."""
+
+    def __init__(self) -> None:
+        self.keyspace = Keyspace()
+        self._touched: list[bytes] = []
+        for database in self.keyspace.databases:
+            database.watched = self._touched.append
+
+    def call(self, database: int, index: int, argv: Argv) -> Reply:
+        """The reply or the command's error.
+
+        Raises CheckError if a read or a refused command changed the state, or any command changed a key without reporting it.
+        """
+        words, context = list(argv), Context(self.keyspace, database, index)
+        try:
+            command = lookup(argv)
+        except CommandError as error:
+            return error
+        slots = {key_slot(key) for key in command.keys_of(argv)}
+        before = {slot: slot_digest(context.db, slot) for slot in slots}
+        library = self.keyspace.library.digest()
+        self._touched.clear()
+        try:
+            reply = command.function(context, argv)
+        except CommandError as error:
+            reply = error
+        check_equal("a command changed its arguments", words, argv)
+        is_script = argv[0].upper() in {*SCRIPTS, b"RAFT.AS"}  # one that fails keeps what it has written
+        may_change = command.write and (is_script or not isinstance(reply, CommandError))
+        if not may_change and (self._touched or library != self.keyspace.library.digest()):
+            raise CheckError("a read or a refused command changed the state", show(argv))
+        for slot in slots.difference(map(key_slot, self._touched)):
+            if slot_digest(context.db, slot) != before[slot]:
+                raise CheckError("a command changed a key without reporting it", show(argv))
+        return reply
+
+
+def run(steps: Sequence[Step]) -> None:
+    """Raises CheckError, or whatever the code under test raises."""
+    checked = CheckedKeyspace()
+    for step in steps:
+        checked.keyspace.now_ms = step.stamp_ms
+        for database in checked.keyspace.expiring():
+            database.expire_due(1)  # the others stay: commands must treat them as missing
+        held = []
+        for group in step.groups:
+            for argv in commands_in(group):
+                reply = checked.call(group.database, step.position, argv)
+                check_replies(encode(reply, 2))
+                held.append((reply, encode(reply, 3)))
+        for reply, raw in held:  # a transaction's replies are encoded after its last command
+            check_equal("a later command changed a reply", raw, encode(reply, 3))
+    check_redis_formats(checked.keyspace)

@@ -1,0 +1,91 @@
+"""Every boundary value at every position of every data command, which the fuzzer would need days to try by chance."""
+
+from __future__ import annotations
+
+import tracemalloc
+from random import Random
+
+import pytest
+
+from chaos.fuzz import fixtures, words
+from chaos.fuzz.calls import Generator, bounded, data_commands
+from chaos.fuzz.checks import check_replies
+from chaos.fuzz.single import CheckedKeyspace
+from raftkv.commands.random_draws import REPEATED_BYTES_MAX, REPEATS_MAX
+from raftkv.protocol.encoder import encode
+
+LONG = 1 << 20
+BYTES_MAX = 48 << 20
+"""The most that one call may allocate when no word is longer than LONG."""
+every_command = pytest.mark.parametrize("command", data_commands(), ids=lambda one: one.full_name)
+
+
+@pytest.fixture(scope="module")
+def checked():
+    checked = CheckedKeyspace()
+    checked.keyspace.now_ms = words.START_MS
+    return checked
+
+
+def set_up(checked, command):
+    checked.keyspace.databases[0].delete_all(list(checked.keyspace[0].keys()))
+    for some in (*fixtures.SMALL, fixtures.DEFINITIONS if command.group in {"scripting", "json", "raft"} else ()):
+        for argv in some:
+            checked.call(0, 1, argv)
+
+
+def variants(checked, command, seed, replacements):
+    """One well-formed call with each replacement at each position; the keys are set up again for each position."""
+    generator = Generator(Random(f"{command.full_name}/{seed}"))
+    generator.boundary_share = 0
+    call = generator.well_formed(command)
+    for at in range(len(command.full_name.split()), len(call)):
+        set_up(checked, command)
+        yield from (bounded(command, [*call[:at], word, *call[at + 1 :]]) for word in replacements)
+
+
+def try_every_word(checked, command, seed):
+    for argv in variants(checked, command, seed, dict.fromkeys(words.ANY)):
+        check_replies(encode(checked.call(0, 1, argv), 3))
+
+
+@every_command
+def test_any_word_may_stand_at_any_position(checked, command):
+    try_every_word(checked, command, 0)
+
+
+@pytest.mark.soak
+@every_command
+def test_any_word_may_stand_at_any_position_of_many_calls(checked, command):
+    for seed in range(1, 31):
+        try_every_word(checked, command, seed)
+
+
+@pytest.mark.parametrize("each", [1, pytest.param(len(words.COSTLY), marks=pytest.mark.soak)])
+def test_a_call_allocates_no_more_than_its_arguments_and_values_explain(checked, each):
+    rng = Random(1)
+    for command in data_commands():
+        for argv in variants(checked, command, 0, rng.sample(words.COSTLY, each)):
+            tracemalloc.start()
+            try:
+                encode(checked.call(0, 1, argv), 3)
+                _, peak = tracemalloc.get_traced_memory()
+            finally:
+                tracemalloc.stop()
+            assert peak < BYTES_MAX, [word[:20] for word in argv]
+
+
+@pytest.mark.parametrize(
+    ("fill", "draw"),
+    [
+        (b"SADD key %b", b"SRANDMEMBER key %d"), (b"HSET key %b 1", b"HRANDFIELD key %d"),
+        (b"HSET key f %b", b"HRANDFIELD key %d WITHVALUES"), (b"ZADD key 1 %b", b"ZRANDMEMBER key %d WITHSCORES"),
+    ],
+)  # fmt: skip
+def test_repeated_draws_of_long_words_are_bounded(fill: bytes, draw: bytes) -> None:
+    checked = CheckedKeyspace()
+    checked.call(0, 1, (fill % (b"w" * LONG)).split())
+    most = REPEATED_BYTES_MAX // LONG
+    assert len(checked.call(0, 2, (draw % -most).split())) == most
+    assert str(checked.call(0, 3, (draw % -(most + 1)).split())) == "ERR value is out of range"
+    assert str(checked.call(0, 4, (draw % -(REPEATS_MAX + 1)).split())) == "ERR value is out of range"
