@@ -65,6 +65,10 @@ class Profile:
     """Plain clients that pipeline their writes through one node."""
     think_s: float = 0.1
     value_bytes: int = 24
+    documents: int = 0
+    """Clients that write JSON documents and search for them."""
+    administrators: int = 0
+    """Clients that change an ACL user."""
     scripts: bool = False
     """Whether clients write by scripts."""
     toil: float = 0.0
@@ -115,6 +119,8 @@ _ALL: Final = (
     Profile("toil", "commands that keep every node busy for seconds", {"isolate_follower": 1}, 3.0, toil=0.01, request_s=10.0, steady_leader=True),
     Profile("scripts", "writers that send scripts, beside crashes and leaders that come and go", _CRASHES | {"partition": 3, "transfer": 3, "isolate_leader": 2}, 0.8, snapshot_entries=25, think_s=0.03, scripts=True),
     Profile("apply_failures", "commands that raise, exhaust memory or kill the process on some replicas or all, beside crashes", {"bad_command": 10, "kill": 2, "kill_leader": 1, "power": 1, "isolate_leader": 1, "isolate_follower": 1, "transfer": 1}, 0.5, snapshot_entries=40, think_s=0.03, duplicates=0.05, reorder=0.05, drain_s=20.0),
+    Profile("documents", "JSON documents and their indexes, with crashes, snapshots and leader changes", _CRASHES | {"partition": 3, "transfer": 2}, snapshot_entries=25, retain_bytes=0, think_s=0.05, clients=3, documents=2),
+    Profile("users", "concurrent ACL changes, with crashes, snapshots and leader changes", _CRASHES | {"partition": 3, "transfer": 2}, snapshot_entries=25, retain_bytes=0, think_s=0.05, clients=3, administrators=3),
     Profile("rejoin", "one follower cut off for long, and back", {"isolate_follower": 1}, 3.0, steady_leader=True),
     Profile("deaf", "one follower that speaks but cannot hear", {"deaf_follower": 1}, 3.0, steady_leader=True),
     Profile("bursts", "many writers, long pipelines, links that break", {"break": 5, "half_open": 1, "partition": 1}, 0.7, think_s=0.002, clients=8, latency_s=0.004, jitter_s=0.004, value_bytes=200),

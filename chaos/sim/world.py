@@ -18,6 +18,7 @@ from chaos.sim.apply_failures import buggy_command
 from chaos.sim.channels import Channels
 from chaos.sim.checks import Violation
 from chaos.sim.clients import Client
+from chaos.sim.documents import Documents
 from chaos.sim.expiring import Asking, expiring_clients
 from chaos.sim.jobs import jobs_of
 from chaos.sim.known import judge
@@ -27,6 +28,7 @@ from chaos.sim.pipelines import Pipeliner
 from chaos.sim.profiles import CHUNK_BYTES, PROFILES, Profile
 from chaos.sim.scene import Scene
 from chaos.sim.scheduler import START_S
+from chaos.sim.users import Administrators
 from persistence import snapshots
 from raftkv.consensus import engine, journal, seams, snapshot_receiver, snapshot_sender
 
@@ -98,6 +100,8 @@ class World(Scene):
         self.channels = Channels(self)
         self.clients += expiring_clients(self, profile.expiring) + waiting + self.channels.clients()
         self.clients += [Pipeliner(self, number) for number in range(profile.pipelines)]
+        self.documents, self.administrators = Documents(self), Administrators(self)
+        self.clients += self.documents.clients + self.administrators.clients
         self.faults: Counter[str] = Counter()
         self.coverage: Counter[coverage.Cell] = Counter()
         self.fault_number = 0
@@ -223,6 +227,9 @@ class World(Scene):
             self.channels.judge()
             for check in self.final_checks:
                 check(leader)
+            for member in map(self.members.__getitem__, self.ids):
+                self.documents.judge(member)
+                self.administrators.judge(member, leader)
 
     def _settled(self) -> bool:
         leader = self.leader()

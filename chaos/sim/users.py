@@ -1,0 +1,126 @@
+"""Administrators that change one ACL user concurrently, from any node.
+
+Each administrator owns one key pattern of that user, ``~<name>:<number>``, and keeps replacing it by the next number. Like
+a server, it reads the users after a read barrier and proposes the changed user with the revision that it saw. A node must
+never show a pattern whose replacement was acknowledged, and a script that runs with the user's rights must be refused the
+revoked key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from chaos.sim.checks import Violation
+from chaos.sim.clients import resp
+from chaos.sim.expiring import Asking
+from chaos.sim.known import Key
+from chaos.sim.member import Member
+from chaos.sim.scene import Scene
+from raftkv.access.rights import Rights
+from raftkv.access.rules import changed
+from raftkv.access.scripts import wrapped
+from raftkv.access.users import User
+from raftkv.errors import RaftKVError
+from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.machine.users import Roster, change_group
+
+USER: Final = "app"
+SCRIPT: Final = b"return {redis.pcall('INCR', ARGV[1]), redis.pcall('INCR', ARGV[2])}"
+
+
+def _grants(roster: Roster) -> dict[bytes, int]:
+    """The number in each administrator's pattern."""
+    patterns = [pattern.partition(b":") for pattern, _ in roster.users.get(USER, User()).selectors[0].keys]
+    return {name: int(number) for name, _, number in patterns}
+
+
+class Administrators:
+    """What is known of the patterns, by administrator."""
+
+    def __init__(self, world: Scene) -> None:
+        self.known = {b"a%d" % number: Key() for number in range(world.profile.administrators)}
+        self.clients: list[Asking] = [Administrator(world, name.decode(), self) for name in self.known]
+
+    def floors(self) -> dict[bytes, int]:
+        """What a read that begins now must see."""
+        return {name: known.floor for name, known in self.known.items()}
+
+    def check(self, member: Member, floors: dict[bytes, int]) -> None:
+        """Raise Violation unless the node's user has these patterns or later ones."""
+        grants = _grants(member.machine.users.roster)
+        for name, floor in floors.items():
+            if not floor <= grants.get(name, 0) <= self.known[name].ceiling:
+                text = f"{member.id} has pattern {grants.get(name)} of {name.decode()}; {floor} was acknowledged"
+                raise Violation("lost ACL change", text)
+
+    def judge(self, member: Member, leader: Member) -> None:
+        """At the end, a node has every acknowledged change and the leader's users."""
+        self.check(member, self.floors())
+        if member.machine.users.roster != leader.machine.users.roster:
+            raise Violation("lost ACL change", f"{member.id} and {leader.id} have different users")
+
+
+class Administrator(Asking):
+    """Reads the user at any node, and then changes it or runs a script with its rights."""
+
+    def __init__(self, world: Scene, name: str, administrators: Administrators) -> None:
+        super().__init__(world, name)
+        self._all = administrators
+        self._own = name.encode()
+
+    def next(self) -> None:
+        member, floors = self.member(), self._all.floors()
+        if member is None:
+            self._rest()
+            return
+        self.busy = True
+
+        def caught_up(_index: object, error: RaftKVError | None) -> None:
+            leader = self.world.leader()
+            if error is not None or leader is None:
+                self._rest()
+                return
+            self._all.check(member, floors)
+            roster = member.machine.users.roster
+            uses_rights = self._own in _grants(roster) and self.rng.random() < 0.3
+            self.world.scheduler.after(0.0, self._run_script if uses_rights else self._change, leader, roster)
+
+        member.token(caught_up)
+
+    def _rest(self) -> None:
+        self.pause(self.world.profile.think_s)
+
+    def _propose(self, leader: Member, group: Group, applied: Callable[[Any], None]) -> None:
+        def done(result: Any, error: RaftKVError | None) -> None:
+            if error is None:
+                applied(result)
+            self._rest()
+
+        if leader.up:
+            leader.propose(encode_group(group), done)
+        else:
+            self._rest()
+
+    def _change(self, leader: Member, seen: Roster) -> None:
+        known = self._all.known[self._own]
+        number = known.ceiling = known.ceiling + 1
+        patterns = [b"~%b:%d" % grant for grant in (_grants(seen) | {self._own: number}).items()]
+        user = changed(seen.users.get(USER, User()), [b"on", b"+@all", b"resetkeys", *patterns], self.rng.randbytes)
+
+        def applied(index: int) -> None:
+            if index:  # 0: another change came first
+                known.rise(self.world.scheduler.now, number)
+
+        self._propose(leader, change_group(seen, self.name, seen.users | {USER: user}), applied)
+
+    def _run_script(self, leader: Member, seen: Roster) -> None:
+        number = _grants(seen)[self._own]
+        keys = [b"%b:%d" % (self._own, one) for one in (number, number - 1)]
+        argv = wrapped([b"EVAL", SCRIPT, b"0", *keys], Rights(seen.users[USER].selectors), self._own)
+
+        def applied(replies: Any) -> None:
+            if [isinstance(reply, int) for reply in replies[0]] != [True, False]:
+                raise Violation("wrong rights", f"{self.name}: a granted and a revoked key gave {replies[0]}")
+
+        self._propose(leader, Group(PLAIN, 0, 1, resp(*argv)), applied)

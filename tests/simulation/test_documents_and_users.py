@@ -1,0 +1,59 @@
+"""The simulator finds bugs that are injected into JSON indexes and ACL changes.
+
+test_simulation.py shows that the profiles `documents` and `users` pass without them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from chaos.sim.profiles import PROFILES
+from chaos.sim.world import simulate
+from raftkv.access.rights import Rights
+from raftkv.documents.indexes import Index
+from raftkv.machine.users import Users
+from raftkv.store.dump import _Loader
+
+
+def indexes_only_new_documents(note, index, key, box):
+    if key not in index.by_key:
+        note(index, key, box)
+
+
+def loads_keys_without_indexing(load_keys, loader, body):
+    database = loader._keyspace.databases[0]
+    collections, database.collections = database.collections, None
+    load_keys(loader, body)
+    database.collections = collections
+
+
+def ignores_the_revision(apply, users, context, words):
+    return apply(users, context, [b"%d" % users.roster.revision, *words[1:]])
+
+
+def forgets_users_in_snapshots(restore, users, _packed, keyspace):
+    restore(users, b"", keyspace)
+
+
+def allows_everything(*_):
+    return None
+
+
+BUGS = (
+    ("documents", Index, "note", indexes_only_new_documents, "document not found"),
+    ("documents", _Loader, "_keys", loads_keys_without_indexing, "document not found"),
+    ("users", Users, "apply", ignores_the_revision, "lost ACL change"),
+    ("users", Users, "restore", forgets_users_in_snapshots, "lost ACL change"),
+    ("users", Rights, "refusal", allows_everything, "wrong rights"),
+)
+
+
+@pytest.mark.parametrize("case", BUGS, ids=lambda case: case[3].__name__)
+def test_an_injected_bug_is_found(monkeypatch, case):
+    profile, owner, name, bug, kind = case
+    method = getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *args: bug(method, *args))
+    short = replace(PROFILES[profile], storm_s=3.0, calm_s=0.5)
+    assert any(simulate(seed, short).kind == kind for seed in range(1, 31))
