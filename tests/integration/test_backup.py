@@ -206,7 +206,8 @@ def test_an_archive_goes_back_to_any_index_and_time_over_kills(make_cluster, tmp
         "0",
         "1",
     )
-    assert int(said["archive_base_index"]) > 0
+    # A base is a job of its own, which can follow the one that wrote the last entries.
+    cluster.wait_until(lambda: int(archive_fields(cluster)["archive_base_index"]) > 0, "a base in the archive")
     cluster.stop(0)
 
     assert as_json("archive", "verify", archive) == []

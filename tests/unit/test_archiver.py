@@ -134,11 +134,14 @@ class Bench:
             self.archiver.step()
             if not self.archiver._busy:
                 return
-            with self.came:
-                assert self.came.wait_for(lambda: self.calls, 20), "the thread does not answer"
-                calls, self.calls = self.calls, []
-            for call in calls:
-                call()
+            self.finish_job()
+
+    def finish_job(self):
+        with self.came:
+            assert self.came.wait_for(lambda: self.calls, 20), "the thread does not answer"
+            calls, self.calls = self.calls, []
+        for call in calls:
+            call()
 
     def archived(self, start=None, number=-1):
         run = runs("/archive", self.disk)[number]
@@ -501,3 +504,31 @@ def test_the_nodes_log_keeps_what_the_archive_lacks(tmp_path):
     assert (made._source.applied, made._source.log) == (5, node.log)
     assert made._options == Options(str(tmp_path / "a"), wanted.archive_file_bytes, 7, wanted.archive_base_s)
     made._jobs.put(None)
+
+
+def keep_writing(bench, seconds):
+    """A node that is never idle: an entry is applied before each step of its archiver."""
+    for _ in range(seconds):
+        bench.node.write(1)
+        bench.clock.now += 1
+        bench.archiver.step()
+        while bench.archiver._busy:
+            bench.finish_job()
+
+
+def test_steady_writes_do_not_keep_a_file_open_beyond_its_time():
+    bench = Bench(options=Options("/archive", file_bytes=10**9, file_s=10.0, base_s=3600.0))
+    keep_writing(bench, 35)
+    assert bench.state.index >= 35 - 12
+    assert bench.archived() == bench.node.entries(1, bench.state.index)
+
+
+def test_steady_writes_do_not_put_off_bases():
+    bench = Bench(options=Options("/archive", file_bytes=10**9, file_s=10.0, base_s=60.0))
+    keep_writing(bench, 5)
+    bench.node.take_snapshot(lambda _index, _error: None)
+    keep_writing(bench, 5)
+    assert bench.state.base_index == 5
+    keep_writing(bench, 65)
+    assert bench.state.base_index > 60
+    assert list(verify("/archive", bench.disk)) == []

@@ -166,17 +166,18 @@ class Archiver:
             self._failed(error)
 
     def _step(self, now: float) -> None:
+        """Work that is due by time comes first: a busy node has new entries at every step."""
         view = self._view
         if view is None or self._writer is None:
             self._submit(self._open)
         elif gap := self._gap(view):
             self._begin_run(gap)
-        elif entries := self._collect(view):
-            self._submit(lambda: self._add(entries))
+        elif (base := self._due_base(view)) is not None:
+            self._submit(lambda: self._add_base(base))
         elif view.open_bytes and now - (self.state.behind_since or 0.0) >= self._options.file_s:
             self._submit(self._flush)
-        elif self._base_is_due(view):
-            self._take_base(view)
+        elif entries := self._collect(view):
+            self._submit(lambda: self._add(entries))
 
     def _gap(self, view: _View) -> str:
         """Why the run cannot go on; empty when it can."""
@@ -227,23 +228,22 @@ class Archiver:
         self._held = 1 if snapshot is None else snapshot.index + 1
         self._submit(lambda: self._begin(snapshot))
 
-    def _base_is_due(self, view: _View) -> bool:
+    def _due_base(self, view: _View) -> OpenSnapshot | None:
+        """The snapshot that becomes a base now, if one is due. The first base is the node's own first snapshot."""
         if self._clock.wall_ms() - view.base_taken_ms < self._options.base_s * 1000:
-            return False
-        return self._source.applied == view.added.index > view.base_index
-
-    def _take_base(self, view: _View) -> None:
-        """All applied entries are taken in: a snapshot of now, or the node's own if there was
-        none yet, is within the run.
-        """
+            return None
+        if not view.base_index < view.added.index <= self._source.applied:
+            return None
         snapshot = self._source.open_snapshot()
-        if snapshot is None or snapshot.index <= view.base_index or snapshot.index > view.added.index:
-            if snapshot is not None:
-                snapshot.file.close()
-            if view.base_taken_ms or snapshot is not None:
-                self._ask_for_snapshot()
-            return
-        self._submit(lambda: self._add_base(snapshot))
+        if snapshot is not None:
+            if view.base_index < snapshot.index <= view.added.index:
+                return snapshot
+            snapshot.file.close()
+            if snapshot.index > view.added.index:
+                return None  # its entries are taken in first
+        if view.base_taken_ms or snapshot is not None:
+            self._ask_for_snapshot()
+        return None
 
     def _ask_for_snapshot(self) -> None:
         if not self._asked:
