@@ -17,6 +17,7 @@ from raftkv.access.roles import ROLES
 from raftkv.access.users import ALL_CHANNELS, ALL_KEYS, READ, WRITE, Selector, User
 from raftkv.commands.args import shown
 from raftkv.commands.glob import PATTERN_BYTES_MAX
+from raftkv.commands.instead import INSTEAD
 from raftkv.commands.registry import TABLE, all_categories
 from raftkv.errors import CommandError
 
@@ -31,6 +32,14 @@ _PASSWORD: Final = re.compile(rb"(?s)(^|[\s(])[<>].*")
 _MARKS: Final = {READ | WRITE: b"~", READ: b"%R~", WRITE: b"%W~"}
 _WITHOUT_EFFECT: Final = frozenset({b"", b"sanitize-payload", b"skip-sanitize-payload"})
 """RESTORE always checks what it is given."""
+_SINCE_7_2: Final = (
+    "CLUSTER|MYSHARDID HEXPIRE HEXPIREAT HEXPIRETIME HPERSIST HPEXPIRE HPEXPIREAT HPEXPIRETIME HPTTL HTTL"
+)
+_UNIMPLEMENTED: Final = frozenset(name.replace(" ", "|").lower().encode() for name in (*INSTEAD, *_SINCE_7_2.split()))
+"""Commands and subcommands of Redis 7 that raftkv lacks. Rules may name them, so that Redis' ACL files load.
+
+This needs no cluster version: only the node that parses a rule checks names, and replicas store them as text.
+"""
 
 
 class RuleError(CommandError):
@@ -119,7 +128,7 @@ def _with_password(user: User, mark: bytes, text: bytes, entropy: Entropy) -> Us
 
 
 def _check_names(rule: bytes) -> None:
-    """That a rule about commands names what there is."""
+    """That a rule about commands names one of raftkv or of Redis 7."""
     if not rule.startswith((b"+", b"-")):
         return
     if rule[1:2] == b"@":
@@ -128,15 +137,20 @@ def _check_names(rule: bytes) -> None:
         return
     name, bar, second = rule[1:].partition(b"|")
     command = TABLE.get(name)
-    if command is None:
+    if command is None and name not in _UNIMPLEMENTED:
         raise RuleError(_UNKNOWN)
-    if not bar or second in command.subcommands:
+    subcommands = {} if command is None else command.subcommands
+
+    def is_subcommand(word: bytes) -> bool:
+        return word in subcommands or b"%b|%b" % (name, word) in _UNIMPLEMENTED
+
+    if not bar or is_subcommand(second):
         return
-    if rule.startswith(b"+") and second.rpartition(b"|")[0] in command.subcommands:
+    if rule.startswith(b"+") and is_subcommand(second.rpartition(b"|")[0]):
         raise RuleError("Allowing first-arg of a subcommand is not supported")
     if rule.startswith(b"+") and not second:
         raise RuleError(_SYNTAX)
-    if rule.startswith(b"-") or command.subcommands or b"|" in second:
+    if rule.startswith(b"-") or subcommands or b"|" in second:
         raise RuleError(_UNKNOWN)
 
 

@@ -80,6 +80,19 @@ def test_every_command_has_the_categories_that_it_has_in_redis(redis):
         assert one.categories() == sorted(name[1:] for _, name in info[6][1]), one.full_name
 
 
+def test_rules_may_name_every_command_that_redis_has(redis):
+    names = [name for _, name in redis.ask([[b"COMMAND", b"LIST"]])[0][1]]
+    assert b"shutdown" in names
+    for rule in (sign + name + tail for name in names for sign in (b"+", b"-") for tail in (b"", b"|x")):
+        kind, theirs = redis.ask([[b"ACL", b"SETUSER", b"named", b"reset", rule]])[0]
+        if kind == "simple":
+            assert rule in changed(User(), [rule], secrets.token_bytes).selectors[0].commands
+        else:
+            with pytest.raises(CommandError) as refused:
+                changed(User(), [rule], secrets.token_bytes)
+            assert str(refused.value) == theirs
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_users_may_what_they_may_in_redis(redis, seed):
     rng, user, name, verdicts = Random(seed), User(), b"u%d" % seed, []

@@ -42,6 +42,16 @@ def refusal(rules, line):
     return rights_of(user(rules).selectors).refusal(lookup(argv), argv)
 
 
+def test_rules_about_commands_that_raftkv_lacks_are_kept_and_change_no_rights():
+    rules = "~* +@all -shutdown -cluster|meet -hexpire -cluster|myshardid -get +module|load +failover|abort"
+    assert line_of("app", user(rules)).endswith(rules.removeprefix("~*").encode())
+    assert refusal(rules, "CLUSTER INFO") is None
+    assert refusal(rules, "GET k").reason == "command"
+    assert refusal("+cluster|meet", "CLUSTER INFO").reason == "command"
+    with pytest.raises(CommandError, match="Unknown command"):
+        user("-cluster|nothing")
+
+
 def test_chosen_passwords_are_salted_and_slow_and_tokens_are_not():
     token = secrets.token_hex(32)
     ada = user(f">secret >other >secret >{token}")
