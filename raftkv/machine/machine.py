@@ -351,6 +351,10 @@ class StateMachine:
                 stepper.enter(len(replies))
             if argv[0].upper() == b"SELECT" and len(argv) == 2:
                 replies.append(_select(context, argv[1]))
+            elif context.version >= V4 and argv[0].upper() in {b"PUBLISH", b"SPUBLISH"} and len(argv) == 3:
+                if context.publish is not None:
+                    context.publish(argv[0].upper(), argv[1], argv[2])
+                replies.append(context.index)  # the client's node replaces it by the number of subscribers
             else:
                 replies += self.runner.run_together(context, (argv,))
         if self.runner.serve is not None:

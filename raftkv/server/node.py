@@ -151,7 +151,9 @@ class ServerNode:
         """All that tells clients what other clients do."""
         raft, machine, loop = self.raft, self.machine, self._loop
         others, born_ms = Others(raft, lambda: raft.links.info, loop.call_later), self.clock.wall_ms()
-        self.pubsub = PubSub(others, lambda: self.recovery.over or machine.stamp_ms >= born_ms)
+        self.pubsub = PubSub(
+            others, lambda: self._replay.caught_up or machine.stamp_ms >= born_ms, lambda: machine.index
+        )
         self._notifications = Notifications(machine, self.pubsub)
         self._notifications.choose(self.settings.notify_keyspace_events)
         self.account.sampler.enable(self.settings.analytics)

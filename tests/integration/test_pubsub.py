@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 import redis
 
 from tests.integration.wire import OK, Wire
@@ -162,6 +164,58 @@ def test_what_a_script_publishes_reaches_every_node_once(shared_cluster):
         assert taken(one, 20) == [b"%d" % number for number in range(20)]
 
 
+def test_messages_of_transactions_arrive_in_commit_order_at_every_node(shared_cluster):
+    heard = [subscribed(shared_cluster, place, "ordered") for place in range(3)]
+
+    def publish(place):
+        with redis.Redis(port=shared_cluster.ports[place], protocol=2 + place % 2) as client:
+            for text in (f"{place}:{number}" for number in range(50)):
+                assert client.pipeline().rpush("log", text).publish("ordered", text).execute()[1] == 3
+
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(publish, range(3)))
+    with redis.Redis(port=shared_cluster.ports[0]) as client:
+        committed = client.lrange("log", 0, -1)
+    assert [taken(one, 150) for one in heard] == [committed] * 3
+
+
+@pytest.mark.parametrize("place", range(3))
+def test_a_plain_message_does_not_overtake_its_publishers_transaction(shared_cluster, place):
+    channel = f"mixed{place}"
+    heard = [subscribed(shared_cluster, other, channel) for other in range(3)]
+    with redis.Redis(port=shared_cluster.ports[place]) as client:
+        for number in range(0, 40, 2):
+            assert client.pipeline().publish(channel, number).execute() == [3]
+            assert client.publish(channel, number + 1) == 3
+    assert [taken(one, 40) for one in heard] == [[b"%d" % number for number in range(40)]] * 3
+
+
+def test_an_aborted_transaction_publishes_nothing(shared_cluster):
+    heard = subscribed(shared_cluster, 1, "aborted")
+    with redis.Redis(port=shared_cluster.ports[0]) as client, client.pipeline() as pipeline:
+        pipeline.watch("k")
+        client.set("k", 1)
+        pipeline.multi()
+        with pytest.raises(redis.WatchError):
+            pipeline.publish("aborted", "no").execute()
+        client.pipeline().publish("aborted", "yes").execute()
+    assert taken(heard, 1) == [b"yes"]
+
+
+def test_a_node_that_joins_does_not_deliver_the_messages_of_the_old_log(make_cluster, wait_until):
+    """Its recovery is over before it is added, and so before it replays the log."""
+    cluster = make_cluster(1, spares=1)
+    with redis.Redis(port=cluster.ports[0]) as client:
+        client.set("raises the cluster version", 1)
+        client.pipeline().publish("c", "old").execute()
+        cluster.join(1)
+        wait_until(lambda: cluster.status(1), "a node that waits to be added")
+        heard = subscribed(cluster, 1, "c")
+        client.execute_command("RAFT.ADD", "n2", f"127.0.0.1:{cluster.members[1].peer_port}")
+        client.pipeline().publish("c", "new").execute()
+    assert taken(heard, 1) == [b"new"]
+
+
 def test_a_start_does_not_tell_again_what_is_in_the_log(make_cluster, wait_until):
     cluster = make_cluster(notify_keyspace_events="KA")
     script = "redis.call('PUBLISH', 'c', KEYS[1]) redis.call('INCR', KEYS[1])"
@@ -176,3 +230,11 @@ def test_a_start_does_not_tell_again_what_is_in_the_log(make_cluster, wait_until
         with cluster.connect(0) as client:
             client.ask("EVAL", script, 1, "new")
         assert [subscriber.read()[2:] for _ in range(2)] == [[b"c", b"new"], [b"__keyspace@0__:new", b"incrby"]]
+
+
+def test_below_cluster_version_4_a_transaction_still_publishes(make_cluster):
+    cluster = make_cluster(1, max_cluster_version=3)
+    heard = subscribed(cluster, 0, "c")
+    with redis.Redis(port=cluster.ports[0]) as client:
+        assert client.pipeline().incr("n").publish("c", "m").execute() == [1, 1]
+    assert taken(heard, 1) == [b"m"]

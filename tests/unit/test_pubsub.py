@@ -7,15 +7,20 @@ import heapq
 from collections import deque
 from itertools import count
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.errors import ProtocolError
+from raftkv.errors import CommandError, ProtocolError
+from raftkv.machine.batch import TXN, Group, encode_group, header
+from raftkv.machine.machine import StateMachine
 from raftkv.protocol.decoder import ReplyParser
+from raftkv.protocol.encoder import encode_commands
 from raftkv.server.clients import CHANNEL, PATTERN, SHARD, Client
-from raftkv.server.pubsub import CHANNELS_MARK, Others, PubSub
-from raftkv.server.pubsub.others import PATIENCE_S
+from raftkv.server.pubsub import CHANNELS_MARK, Others, PubSub, ordering
+from raftkv.server.pubsub.others import PATIENCE_S, News, Published
+from raftkv.versions import V3, V4
 
 
 class Net:
@@ -63,7 +68,15 @@ class Net:
 class Node:
     def __init__(self, net, name, names):
         self.net, self.name, self.clients = net, name, count(1)
-        self.pubsub = PubSub(Others(self, lambda: [one for one in names if one != name], net.later))
+        self.applied = 0
+        others = Others(self, lambda: [one for one in names if one != name], net.later)
+        self.pubsub = PubSub(others, applied=lambda: self.applied)
+
+    def apply(self, *messages):
+        """The next entry, which publishes these on the channel ``c``."""
+        self.applied += 1
+        for message in messages:
+            self.pubsub.published_here(b"PUBLISH", b"c", message)
 
     def supports(self, peer, _version):
         return {self.name, peer} not in self.net.cut
@@ -238,3 +251,85 @@ def test_what_a_full_link_did_not_take_is_told_later():
 def test_nonsense_ends_the_link():
     with pytest.raises(ProtocolError):
         Net("a", "b").nodes["a"].pubsub.others.on_message("b", CHANNELS_MARK + b"\xc1")
+
+
+def test_a_pattern_that_is_too_long_changes_nothing():
+    net = Net("a", "b")
+    one = net.nodes["a"].connect()
+    with pytest.raises(CommandError, match="pattern is longer"):
+        one.listen(PATTERN, b"short*", b"a" * 5000)
+    net.settle()
+    assert [node.pubsub.channels(PATTERN) for node in net.nodes.values()] == [{}, {}]
+    net.nodes["a"].pubsub.forget(one.client)
+
+
+def test_a_pattern_that_an_older_node_announces_and_then_refuses_is_ignored():
+    pubsub = Net("a", "b").nodes["a"].pubsub
+    news = News([(PATTERN, b"a" * 5000, 1), (PATTERN, b"b*", 1)])
+    pubsub.others.on_message("b", CHANNELS_MARK + msgspec.msgpack.encode([news]))
+    assert pubsub.channels(PATTERN) == {b"b*": 1}
+
+
+@pytest.fixture
+def lagging():
+    """Node ``b``, which has applied nothing, and the messages that its subscriber got. Publishers are at ``a``."""
+    net = Net("a", "b")
+    listener = net.nodes["b"].connect()
+    listener.listen(CHANNEL, b"c")
+    net.settle()
+
+    def publish(message, after):
+        assert net.nodes["a"].pubsub.publish(CHANNEL, b"c", message, after) == 1
+        net.settle()
+
+    return net, publish, lambda: [one[2] for one in listener.got]
+
+
+def test_a_direct_message_waits_for_its_publishers_transaction(lagging):
+    net, publish, got = lagging
+    publish(b"after 1", 1)
+    publish(b"after 2", 2)
+    publish(b"of another client", 0)
+    net.nodes["b"].apply(b"1a", b"1b")
+    net.nodes["b"].apply(b"2")
+    net.settle()
+    assert got() == [b"of another client", b"1a", b"1b", b"after 1", b"2", b"after 2"]
+
+
+def test_a_node_that_stays_behind_delivers_held_messages_in_the_end(lagging):
+    net, publish, got = lagging
+    publish(b"x", 1)
+    publish(b"y", 2)
+    assert got() == []
+    net.run_timers(net.now + ordering.HOLD_S)
+    assert got() == [b"x", b"y"]
+
+
+def test_held_messages_are_bounded(lagging, monkeypatch):
+    _, publish, got = lagging
+    monkeypatch.setattr(ordering, "HELD_BYTES_MAX", 2000)
+    publish(b"x" * 1000, 1)
+    publish(b"y" * 1000, 2)
+    assert got() == [b"x" * 1000]
+
+
+def test_older_nodes_can_read_a_message_that_names_an_entry():
+    class Released(msgspec.Struct, array_like=True, tag=2):
+        kind: int
+        channel: bytes
+        message: bytes
+
+    sent = msgspec.msgpack.encode(Published(0, b"c", b"m", 7))
+    assert msgspec.msgpack.decode(sent, type=Released) == Released(0, b"c", b"m")
+
+
+@pytest.mark.parametrize("version", [V3, V4])
+def test_apply_publishes_for_a_transaction_from_version_4(version):
+    machine, published = StateMachine(), []
+    machine.publish = lambda *words: published.append(words)
+    group = Group(TXN, 0, 2, encode_commands([[b"publish", b"c", b"1"], [b"SPUBLISH", b"c", b"2"]]))
+    (replies,) = machine.apply(7, header(1, version) + encode_group(group))
+    if version == V4:
+        assert (replies, published) == ([7, 7], [(b"PUBLISH", b"c", b"1"), (b"SPUBLISH", b"c", b"2")])
+    else:
+        assert ([type(one) for one in replies], published) == ([CommandError] * 2, [])

@@ -129,6 +129,8 @@ class Client:
     closing: bool = False
     subscriptions: tuple[dict[bytes, None], ...] | None = None
     """What it listens to, by :class:`Kind`, in the order of subscription; None before the first."""
+    published_index: int = 0
+    """The log entry of its last transaction that published."""
     tracking: Caching | None = None
     """It keeps what it reads, and wants to be told when that changes."""
     monitors: bool = False

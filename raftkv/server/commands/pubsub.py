@@ -49,13 +49,13 @@ _declare("S", SHARD, "7.0.0", "these sharded channels", "shardchannel")
          summary="Send a message to all who listen, at all nodes; how many that are.",
          complexity="O(N+M) with N the number of receivers and M that of patterns")  # fmt: skip
 def publish(context: ServerContext, argv: Argv) -> Reply:
-    return context.node.pubsub.publish(CHANNEL, argv[1], argv[2])
+    return context.node.pubsub.publish(CHANNEL, argv[1], argv[2], context.client.published_index)
 
 
 @command("SPUBLISH", arity=3, flags=_PUBLISH, group="pubsub", since="7.0.0", scope="server", syntax="shardchannel message", keys=(1, 1, 1),
          summary="The same for a sharded channel.", complexity="O(N) with N the number of receivers")  # fmt: skip
 def spublish(context: ServerContext, argv: Argv) -> Reply:
-    return context.node.pubsub.publish(SHARD, argv[1], argv[2])
+    return context.node.pubsub.publish(SHARD, argv[1], argv[2], context.client.published_index)
 
 
 def _channels(context: ServerContext, argv: Argv, kind: Kind) -> Reply:

@@ -6,19 +6,23 @@ A function here returns a reply, or :data:`PENDING` after it arranged for a call
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any
+from typing import Any, Final
 
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.batch import TXN, WATCH, Group, Run, Watched
-from raftkv.protocol.encoder import encode_command, encode_commands
+from raftkv.protocol.decoder import ReplyParser
+from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
-from raftkv.server.clients import GroupTicket, Ticket
+from raftkv.server.clients import CHANNEL, SHARD, GroupTicket, Ticket
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.commands.transactions import exec_ as check_exec
 from raftkv.server.commands.transactions import watch as check_watch
 from raftkv.server.connections.turns import PENDING, Turns, note_reads
 from raftkv.server.context import ServerContext
+from raftkv.versions import V4
+
+_PUBLISHES: Final = {"PUBLISH": CHANNEL, "SPUBLISH": SHARD}
 
 
 def watch(connection: Turns, argv: Argv) -> Reply:
@@ -80,7 +84,10 @@ def exec_(connection: Turns, argv: Argv, run: Run | None = None) -> Reply:
         raise CommandError(
             "Transaction discarded because of: it selects an eventual database, or leaves one", code="EXECABORT"
         )
-    replicated = [one.scope == "data" or one.name == "SELECT" for one in commands]
+    publishes = run is None and _publishes_in_the_log(connection, commands)
+    replicated = [
+        one.scope == "data" or one.name == "SELECT" or (publishes and one.name in _PUBLISHES) for one in commands
+    ]
     data = [guard.limited(client, one) for one, is_data in zip(queue, replicated, strict=True) if is_data]
     if run is not None and len(data) < len(queue):
         raise CommandError("a session's transaction may hold data commands only")
@@ -100,13 +107,27 @@ def exec_(connection: Turns, argv: Argv, run: Run | None = None) -> Reply:
         return _merge(connection, queue, commands, replicated, iter(result))
 
     done = connection.later(lookup([b"EXEC"]), argv, merge)
-    reads_only = not watches and run is None and not any(one.write or one.name == "SELECT" for one in commands)
+    reads_only = not (watches or run or publishes or any(one.write or one.name == "SELECT" for one in commands))
     if reads_only:
         connection.reader.add(_Reads(data, client.db, done))
     else:
         group = Group(TXN, client.db, len(data), encode_commands(data), watches, run)
         connection.writer.submit(GroupTicket(group, data, client.proto, done))
     return PENDING
+
+
+def _publishes_in_the_log(connection: Turns, commands: list[Command]) -> bool:
+    """Whether the transaction has messages that every node delivers as it applies them, and so in commit order.
+
+    Subscriptions change after the entry, so a transaction that changes its own keeps its messages with them.
+    """
+    names = {one.name for one in commands}
+    return (
+        not names.isdisjoint(_PUBLISHES)
+        and not any(name.endswith("SUBSCRIBE") for name in names)
+        and not connection.client.eventual
+        and connection.node.machine.cluster_version >= V4
+    )
 
 
 def _mixes(connection: Turns, queue: list[Argv], commands: list[Command]) -> bool:
@@ -128,6 +149,9 @@ def _merge(
             reply = next(results)
             if command.name == "SELECT" and reply in (OK, Raw(b"+OK\r\n")):
                 connection.client.db = int(argv[1])
+            elif command.name in _PUBLISHES:
+                connection.client.published_index = ReplyParser().feed(encode(reply, 2))[0]
+                reply = connection.node.pubsub.receivers(_PUBLISHES[command.name], argv[1])
         else:
             reply = _run_here(connection, command, argv)
         replies.append(reply)

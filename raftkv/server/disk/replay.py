@@ -18,21 +18,26 @@ class Replay:
         self._log = log
         self._start = raft.replica.snapshots.index
         self._asked = False
+        self.caught_up = False
+        """Everything committed before the start is applied. Recovery can end sooner, when there is no leader to ask."""
 
     def step(self) -> None:
         """Now and then: say how far it is."""
         recovery, core = self._recovery, self._raft.replica.core
-        if recovery.over:
+        if self.caught_up:
             return
-        recovery.at(core.applied - self._start, core.committed - self._start)
+        if not recovery.over:
+            recovery.at(core.applied - self._start, core.committed - self._start)
         if self._raft.refusal() is not None:
-            recovery.end()  # no member, or halted: there is nothing to catch up with
+            if not recovery.over:
+                recovery.end()  # no member, or halted: there is nothing to catch up with
         elif not self._asked:
             self._asked = True
             self._raft.read_barrier(self._answered)
 
     def _answered(self, _now_ms: int, error: RaftKVError | None) -> None:
         self._asked = False
+        self.caught_up = error is None
         if error is None and not self._recovery.over:
             self._recovery.end()
             seconds = {f"{phase}_s": round(taken, 3) for phase, taken in self._recovery.seconds.items()}

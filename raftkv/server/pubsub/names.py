@@ -33,6 +33,13 @@ class Names(Generic[T]):
         if kind == PATTERN:
             self._matchers.pop(name, None)
 
+    def matching(self, kind: Kind, channel: bytes) -> list[T]:
+        """The values of a channel and of the patterns that match it."""
+        found = [self.of[kind][channel]] if channel in self.of[kind] else []
+        if kind == CHANNEL and self._matchers:
+            found += [value for _, value in self.patterns_of(channel)]
+        return found
+
     def patterns_of(self, channel: bytes) -> Iterator[tuple[bytes, T]]:
         """Those that match ``channel``."""
         for pattern, matches in self._matchers.items():

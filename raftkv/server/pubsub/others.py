@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol, TypeAlias
 import msgspec
 
 from raftkv.errors import CommandError, ProtocolError
-from raftkv.server.clients import CHANNEL, Kind
+from raftkv.server.clients import Kind
 from raftkv.server.pubsub.names import KINDS, Names
 from raftkv.server.telemetry import containment
 from raftkv.versions import V3
@@ -55,6 +55,8 @@ class Published(msgspec.Struct, array_like=True, tag=2):
     kind: int
     channel: bytes
     message: bytes
+    after: int = 0
+    """The entry that has to be applied first (:mod:`raftkv.server.pubsub.ordering`). Older versions ignore it."""
 
 
 Item: TypeAlias = News | Heard | Published
@@ -88,7 +90,7 @@ class Others:
     def __init__(self, links: Links, peers: Callable[[], Iterable[str]], later: Later) -> None:
         self._links = links
         self._peers = peers
-        self._later = later
+        self.later = later
         self._names: dict[str, Names[int]] = {}
         """How many clients of each node listen to what."""
         self._outbox: dict[str, list[Item]] = {}
@@ -97,21 +99,22 @@ class Others:
         self._waiting: dict[int, _Waiting] = {}
         self.own: Callable[[], list[tuple[int, bytes, int]]] = list
         """What this node's clients listen to."""
-        self.deliver: Callable[[Kind, bytes, bytes], int] = lambda *_: 0
+        self.deliver: Callable[[Kind, bytes, bytes, int], object] = lambda *_: None
         """Tells them."""
 
     # ------------------------------------------------------------ out
-    def publish(self, kind: Kind, channel: bytes, message: bytes) -> int:
+    def publish(self, kind: Kind, channel: bytes, message: bytes, after: int) -> int:
         """How many clients of other nodes it was sent to."""
         receivers = 0
         for peer, names in self._names.items():
-            count = names.of[kind].get(channel, 0)
-            if kind == CHANNEL:
-                count += sum(clients for _, clients in names.patterns_of(channel))
-            if count:
+            if count := sum(names.matching(kind, channel)):
                 receivers += count
-                self._send(peer, Published(kind, channel, message))
+                self._send(peer, Published(kind, channel, message, after))
         return receivers
+
+    def receivers(self, kind: Kind, channel: bytes) -> int:
+        """How many clients of other nodes get a message on this channel."""
+        return sum(sum(names.matching(kind, channel)) for names in self._names.values())
 
     def tell(self, counts: list[tuple[int, bytes, int]], heard: Callable[[], None] | None = None) -> None:
         """Tell of changes. ``heard`` is called when all who can be reached have heard of them; maybe at once."""
@@ -120,7 +123,7 @@ class Others:
         if heard is not None and peers:
             self._number = number = self._number + 1
             self._waiting[number] = _Waiting(set(peers), heard)
-            self._later(PATIENCE_S, lambda: self._confirmed(number, None))
+            self.later(PATIENCE_S, lambda: self._confirmed(number, None))
         for peer in peers:
             self._send(peer, News(counts, number))
         if heard is not None and not peers:
@@ -128,14 +131,14 @@ class Others:
 
     def _send(self, peer: str, item: Item) -> None:
         if not self._outbox:
-            self._later(0, self._flush)
+            self.later(0, self._flush)
         self._outbox.setdefault(peer, []).append(item)
 
     def _flush(self) -> None:
         outbox, self._outbox = self._outbox, {}
         for peer, items in outbox.items():
             if not self._links.send_application(peer, CHANNELS_MARK + _encode(items)):
-                self._later(PATIENCE_S, partial(self.on_link, peer, True))  # the link was full: tell all anew
+                self.later(PATIENCE_S, partial(self.on_link, peer, True))  # the link was full: tell all anew
 
     # ------------------------------------------------------------ in
     def on_link(self, peer: str, up: bool) -> None:
@@ -157,7 +160,7 @@ class Others:
         for item in items:
             try:
                 if isinstance(item, Published):
-                    self.deliver(KINDS[item.kind], item.channel, item.message)
+                    self.deliver(KINDS[item.kind], item.channel, item.message, item.after)
                 elif isinstance(item, News):
                     self._learn(peer, item)
                 else:

@@ -12,6 +12,7 @@ from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push, Raw, Reply
 from raftkv.server.clients import CHANNEL, PATTERN, SHARD, Client, Kind
 from raftkv.server.pubsub.names import KINDS, Names
+from raftkv.server.pubsub.ordering import HeldMessages
 from raftkv.server.pubsub.others import Others
 from raftkv.server.telemetry import contain
 
@@ -22,11 +23,14 @@ _MESSAGES: Final = {CHANNEL: b"message", SHARD: b"smessage"}
 class PubSub:
     """Of one node."""
 
-    def __init__(self, others: Others, is_news: Callable[[], bool] = lambda: True) -> None:
-        """``is_news`` is False while the node applies entries from before its start."""
+    def __init__(
+        self, others: Others, is_news: Callable[[], bool] = lambda: True, applied: Callable[[], int] = lambda: 0
+    ) -> None:
+        """``applied`` is the state machine's index. ``is_news`` is False while it replays entries from before the start."""
+        self._held = HeldMessages(applied, contain("pubsub")(self.deliver), others.later)
         self._is_news = is_news
         self.others = others
-        others.own, others.deliver = self._own, self.deliver
+        others.own, others.deliver = self._own, self._deliver_after
         self._listeners: Names[dict[int, Client]] = Names()
         """By name and the client's id."""
         self._coming: Counter[tuple[Kind, bytes]] = Counter()
@@ -121,9 +125,22 @@ class PubSub:
         return len(self._listeners.of[kind].get(name, ()))
 
     # ------------------------------------------------------------ messages
-    def publish(self, kind: Kind, channel: bytes, message: bytes) -> int:
-        """Tell everybody, wherever connected; how many that are."""
-        return self.deliver(kind, channel, message) + self.others.publish(kind, channel, message)
+    def publish(self, kind: Kind, channel: bytes, message: bytes, after: int = 0) -> int:
+        """Send to the subscribers of all nodes, and count them. ``after`` is the publisher's last entry with a message."""
+        return self._deliver_after(kind, channel, message, after) + self.others.publish(kind, channel, message, after)
+
+    def receivers(self, kind: Kind, channel: bytes) -> int:
+        """How many clients of all nodes get a message on this channel."""
+        return self._receivers_here(kind, channel) + self.others.receivers(kind, channel)
+
+    def _receivers_here(self, kind: Kind, channel: bytes) -> int:
+        return sum(map(len, self._listeners.matching(kind, channel)))
+
+    def _deliver_after(self, kind: Kind, channel: bytes, message: bytes, after: int) -> int:
+        if not after:
+            return self.deliver(kind, channel, message)
+        self._held.deliver_after(after, kind, channel, message)
+        return self._receivers_here(kind, channel)
 
     def deliver(self, kind: Kind, channel: bytes, message: bytes) -> int:
         """Tell this node's clients."""
@@ -145,6 +162,7 @@ class PubSub:
 
     def published_here(self, command: bytes, channel: bytes, message: bytes) -> None:
         """By the entry being applied, which every node applies. The message waits for :meth:`deliver_held`."""
+        self._held.before_logged_message()
         if self._is_news():
             self.held.append((SHARD if command == b"SPUBLISH" else CHANNEL, channel, message))
 

@@ -1,0 +1,72 @@
+"""Keeps one publisher's messages in order when some travel through the log and others directly.
+
+A PUBLISH inside MULTI is delivered when a node applies the transaction. A plain PUBLISH goes straight to the other
+nodes, and can arrive before they have applied a transaction that the same client sent earlier. So it carries the index
+of that transaction, and a node that is behind holds it back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from heapq import heappop, heappush
+from itertools import count
+from typing import Final
+
+from raftkv.server.clients import Kind
+from raftkv.server.pubsub.others import Later
+
+HOLD_S: Final = 5.0
+"""A node that cannot catch up within this time delivers the messages out of order."""
+HELD_BYTES_MAX: Final = 32 * 1024 * 1024
+"""So does one that holds more than this."""
+_OVERHEAD_BYTES: Final = 200
+
+
+class HeldMessages:
+    """Direct messages that wait for a log entry to be applied at this node."""
+
+    def __init__(
+        self, applied: Callable[[], int], deliver: Callable[[Kind, bytes, bytes], object], later: Later
+    ) -> None:
+        self._applied = applied
+        self._deliver = deliver
+        self._later = later
+        self._heap: list[tuple[int, int, Kind, bytes, bytes]] = []
+        """By index, then by arrival. One publisher's indexes never fall, so this is its order."""
+        self._arrivals = count()
+        self._bytes = 0
+        self._has_timer = False
+
+    def deliver_after(self, index: int, kind: Kind, channel: bytes, message: bytes) -> None:
+        """Deliver a message once the entry at ``index`` is applied."""
+        heappush(self._heap, (index, next(self._arrivals), kind, channel, message))
+        self._bytes += _OVERHEAD_BYTES + len(channel) + len(message)
+        self._release(self._applied())
+        while self._bytes > HELD_BYTES_MAX:
+            self._release(self._heap[0][0])
+        self._start_timer()
+
+    def before_logged_message(self) -> None:
+        """The entry that is being applied publishes. What waited for earlier ones comes first; the rest follows it."""
+        if self._heap:
+            self._release(self._applied() - 1)
+            self._later(0, lambda: self._release(self._applied()))
+
+    def _start_timer(self) -> None:
+        if self._heap and not self._has_timer:
+            self._has_timer = True
+            oldest = self._heap[0][0]
+            self._later(HOLD_S, lambda: self._time_out(oldest))
+
+    def _time_out(self, index: int) -> None:
+        self._has_timer = False
+        # A node that catches up by snapshot skips the entries; one that is stuck must not wait once for each.
+        is_stuck = self._applied() < index
+        self._release(max((one[0] for one in self._heap), default=0) if is_stuck else self._applied())
+        self._start_timer()
+
+    def _release(self, index: int) -> None:
+        while self._heap and self._heap[0][0] <= index:
+            _, _, kind, channel, message = heappop(self._heap)
+            self._bytes -= _OVERHEAD_BYTES + len(channel) + len(message)
+            self._deliver(kind, channel, message)
