@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -459,6 +460,11 @@ class ServerNode:
         logs.configure(settings.loglevel, settings.logformat, secrets=(settings.requirepass, settings.peer_secret))
         self.routing.decide(settings)
         self._notifications.choose(settings.notify_keyspace_events)
+        core, request_s = self.raft.replica.core, settings.request_timeout_ms / 1000
+        core.timing = replace(core.timing, request_s=request_s)
+        self.forwarder.request_s = self.calls.request_s = self.waiters.request_s = request_s
+        for client in self.clients:
+            client.reconsider()  # open connections take the new limits
         if sizes != (settings.proto_max_bulk_len, settings.client_output_buffer_limit):
             self._warn_of_unreadable()
 

@@ -15,6 +15,7 @@ import asyncio
 import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Final, cast
 
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
@@ -62,13 +63,15 @@ _SPECIAL: Final[dict[str, Callable[[Turns, Argv], Reply]]] = {
 class Connection(Turns):
     """Implements asyncio.Protocol for one accepted socket."""
 
-    __slots__ = ("_doubt", "_known", "_locked", "_parser", "_routing", "_task")
+    __slots__ = ("_doubt", "_known", "_locked", "_parser", "_routing", "_settings", "_task")
 
     def __init__(self, node: Host, known: Client | None = None) -> None:
         """``known`` is what the client has said of itself while the node recovered."""
         super().__init__(node)
         self._known = known
         self._parser = RequestParser(limits_of(node.settings))
+        self._settings = node.settings
+        """Those whose limits the parser and the transport have."""
         self._routing = node.routing
         self._doubt: RaftKVError | None = None
         """The answer to all that has waited in vain for this node to catch up."""
@@ -441,11 +444,19 @@ class Connection(Turns):
             self.abandon("reply", error)
         self.resume()
 
-    # ------------------------------------------------------------ AUTH
+    # ------------------------------------------------------------ AUTH, CONFIG SET
     def _judge(self) -> None:
         super()._judge()
+        if self._settings is not self.node.settings:
+            self._update_limits()
         if self._locked is self.client.authenticated:
             self._relock()
+
+    def _update_limits(self) -> None:
+        self._settings = settings = self.node.settings
+        self._parser.limits = replace(limits_of(settings), unauthenticated=self._parser.limits.unauthenticated)
+        if not self.transport.is_closing():
+            self.transport.set_write_buffer_limits(high=settings.client_output_buffer_limit)
 
     def _relock(self) -> None:
         """AUTH succeeded, or RESET took it back: what may be declared changes.

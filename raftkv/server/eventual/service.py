@@ -140,7 +140,7 @@ class EventualDatabases:
         """Whether the cluster has not agreed yet; then ``again`` is called when it has, or ``fail`` when it does not."""
         if database in self.store.views:
             return False
-        until = self._clock.monotonic() + self._settings.request_timeout_ms / 1000
+        until = self._clock.monotonic() + self._raft.replica.core.timing.request_s
         self._early.append(_Early(until, database, again, fail))
         return True
 

@@ -63,7 +63,7 @@ class PeerCalls:
     def __init__(self, raft: RaftNode, clock: Clock, compact: Callable[[CallDone], None], *, request_s: float) -> None:
         """``compact`` compacts the log of this node."""
         self._raft = raft
-        self._request_s = request_s
+        self.request_s = request_s
         self._clock = clock
         self._compact = compact
         self._number = int(raft.me.boot_id[:15], 16)  # an answer to a call of this node's former life finds nobody
@@ -83,7 +83,7 @@ class PeerCalls:
         if not (self._raft.links.both_ways(peer) and self._send(peer, call)):
             done(None, NoLeaderError(f"{peer} cannot be reached"))
             return
-        patience_s = COMPACT_S if task == "compact" else self._request_s + GRACE_S
+        patience_s = COMPACT_S if task == "compact" else self.request_s + GRACE_S
         self._asked[self._number] = _Asked(peer, self._clock.monotonic() + patience_s, done)
 
     def _send(self, peer: str, message: _Message) -> bool:
