@@ -36,8 +36,8 @@ class Home:
         self.forwarder = Forwarding(member, lambda peer: self.supports(peer, V3), self.send).forwarder
         self.pubsub = PubSub(Others(self, lambda: self._inbound, member.later))
         member.machine.publish = self.pubsub.published_here
-        member.replica.on_applied = lambda _seconds: self.pubsub.deliver_held()
-        member.replica.apply_recovery.on_failure = lambda _error: self.pubsub.held.clear()
+        member.replica.on_applied = lambda _seconds: self.pubsub.deliver_entry()
+        member.replica.apply_recovery.on_failure = lambda _error: self.pubsub.of_entry.clear()
         tick = partial(self._order, tick_group(), _forget)
         self.waiters = Waiters(
             _home_of(member), self._order, tick, member.later, member.monotonic, request_s=member.timing.request_s

@@ -400,11 +400,11 @@ class ServerNode:
 
     def _on_applied(self, seconds: float) -> None:
         self.metrics.apply_seconds.observe(seconds)
-        if self.pubsub.held:
-            self.pubsub.deliver_held()
+        if self.pubsub.of_entry:
+            self.pubsub.deliver_entry()
 
     def _on_apply_failure(self, error: ApplyFailedError) -> None:
-        self.pubsub.held.clear()
+        self.pubsub.of_entry.clear()
         internal_errors.report(
             "apply", error.__cause__ or error, index=error.index, position=error.position or "unknown"
         )

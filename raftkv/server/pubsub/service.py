@@ -35,7 +35,7 @@ class PubSub:
         """By name and the client's id."""
         self._coming: Counter[tuple[Kind, bytes]] = Counter()
         """Subscriptions that wait to be confirmed: whatever the others are told meanwhile counts them."""
-        self.held: list[tuple[Kind, bytes, bytes]] = []
+        self.of_entry: list[tuple[Kind, bytes, bytes]] = []
         """The messages of the entry being applied. If it fails, they are dropped: it will be applied again, or aborted."""
 
     # ------------------------------------------------------------ subscriptions
@@ -161,15 +161,15 @@ class PubSub:
         return len(clients)
 
     def published_here(self, command: bytes, channel: bytes, message: bytes) -> None:
-        """By the entry being applied, which every node applies. The message waits for :meth:`deliver_held`."""
+        """By the entry being applied, which every node applies. The message waits for :meth:`deliver_entry`."""
         self._held.before_logged_message()
         if self._is_news():
-            self.held.append((SHARD if command == b"SPUBLISH" else CHANNEL, channel, message))
+            self.of_entry.append((SHARD if command == b"SPUBLISH" else CHANNEL, channel, message))
 
-    def deliver_held(self) -> None:
+    def deliver_entry(self) -> None:
         """Deliver the messages of an entry that was applied completely."""
-        held, self.held = self.held, []
-        for one in held:
+        messages, self.of_entry = self.of_entry, []
+        for one in messages:
             with contain("pubsub"):
                 self.deliver(*one)
 
