@@ -340,7 +340,10 @@ class StateMachine:
 
     def _run_transaction(self, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
         stepper = self.runner.stepper
-        aborted = (None if stepper is None else stepper.admit(commands)) or self.runner.abort(commands)
+        if stepper is not None and (skipped := stepper.admit(commands)) is not None:
+            return skipped
+        self.runner.growth.admit(context, commands)
+        aborted = self.runner.abort(commands)
         if aborted is not None:
             return aborted
         if not all(map(self.watches.unchanged, group.watches)):
@@ -357,6 +360,7 @@ class StateMachine:
                 replies.append(context.index)  # the client's node replaces it by the number of subscribers
             else:
                 replies += self.runner.run_together(context, (argv,))
+        self.runner.growth.settle(context, commands)
         if self.runner.serve is not None:
             self.runner.serve(context)
         return replies

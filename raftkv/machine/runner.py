@@ -7,6 +7,7 @@ leaves to this module whatever is unusual.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftkv.commands.registry import TABLE, Argv, Context, lookup
@@ -14,6 +15,7 @@ from raftkv.errors import CommandError, InvariantError, OutOfMemoryError, Unknow
 from raftkv.fast import parse
 from raftkv.machine.alarms import first_denied, takes_space
 from raftkv.machine.answers import Answered, Apart, Asker, encoded
+from raftkv.machine.growth import GrowthLimit
 from raftkv.machine.stepper import Stepper
 from raftkv.machine.watches import Listener
 from raftkv.protocol.replies import Reply
@@ -53,6 +55,7 @@ class Runner:
         self.full = False
         """Memory is: the same commands are refused, unless their context says otherwise."""
         self.refuse(None)
+        self.growth = GrowthLimit(self, lambda: self.fill(full=True))
         self.observers: Sequence[Observer] = ()
         """Without any, no command pays for there being such a thing."""
         self.serve: Callable[[Context], None] | None = None
@@ -92,15 +95,17 @@ class Runner:
     # ------------------------------------------------------------ one by one
     def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         """Run independent commands in the general way. A command's error is its reply."""
-        stepper = self.stepper
-        if self.serve is None and stepper is None:
+        stepper, growth = self.stepper, self.growth
+        if self.serve is None and stepper is None and (growth.ceiling is None or not growth.concerns(context, commands)):
             return self.run_together(context, commands)
         replies: list[Reply] = []
         for argv in commands:
             if stepper is not None and (skipped := stepper.admit((argv,))) is not None:
                 replies.append(skipped)
                 continue
+            growth.admit(context, (argv,))
             replies += self.run_together(context, (argv,))
+            growth.settle(context, (argv,))
             if self.serve is not None:
                 self.serve(context)
         return replies
@@ -109,14 +114,16 @@ class Runner:
         """The same of commands that nothing comes between, also where a script among them has others run."""
         serve, self.serve = self.serve, None
         stepper, self.stepper = self.stepper, None
+        counted = self.growth.ceiling is not None and self.growth.concerns(context, commands)
+        run = partial(self.growth.measure, self._run) if counted else self._run
         try:
             if not self.observers or context.keyspace.local:  # a local read changes nothing
-                return self._run(context, commands)
+                return run(context, commands)
             replies: list[Reply] = []
             for argv in commands:
                 for one in self.observers:
                     one.begin()
-                replies += self._run(context, (argv,))
+                replies += run(context, (argv,))
                 for one in self.observers:
                     one.end(context, argv)
             return replies
@@ -171,7 +178,7 @@ class Runner:
         errors: list[tuple[Argv, Reply]] = []
         quick = not writes or (self._open and self.stepper is None and not (self.observers and self._is_observed(raw)))
         while count:
-            if quick:
+            if quick and (self._open or not writes):  # a command may have filled the memory
                 wanted = proto if size <= room else 0
                 at, done, missed, part = context.db.run(raw, at, count, wanted, writes=writes)
                 if done:

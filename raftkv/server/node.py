@@ -318,7 +318,7 @@ class ServerNode:
         )
         self.raft.on_link.append(made.on_link)
         self.calls.part = made.part
-        made.is_full = self._keeper.is_full_here
+        made.room = self._keeper.room_here
         made.publish = self.pubsub.published
         return made
 

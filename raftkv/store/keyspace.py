@@ -334,6 +334,10 @@ class Database:
         """At most ``limit`` expired keys, in order of (deadline, key)."""
         return self._by_deadline.due(self._keyspace.now_ms, limit)
 
+    def soonest_keys(self, limit: int) -> list[bytes]:
+        """The same of all keys that have a deadline."""
+        return self._by_deadline.due(1 << 63, limit)
+
     def expire_due(self, limit: int) -> int:
         """Remove the keys of :meth:`due_keys`. Returns how many."""
         return self.delete_all(self.due_keys(limit))

@@ -18,7 +18,7 @@ ELEMENTS_PER_UNIT: Final = 32
 _BYTES_PER_UNIT: Final = {bytes: 16 * 1024, Document: 2048}
 """For the types whose length is in bytes."""
 _ELEMENT_BYTES: Final = {"list": 48, "hash": 120, "set": 120, "zset": 136}
-_PENDING_BYTES: Final = 200
+_PENDING_BYTES: Final = 56
 
 
 def freeing_work(value: Any) -> int:

@@ -180,3 +180,33 @@ def test_the_process_stops_growing(make_cluster, policy):
         replies = pipeline.execute(raise_on_error=False)
         assert resident_mib(cluster.pids[0]) - before < 16 + 48
     assert {isinstance(one, redis.ResponseError) for one in replies} == {policy == "noeviction"}
+
+
+def wide_writes(client):
+    """The replies to a pipeline of twelve commands that take 4 MiB each."""
+    pipeline = client.pipeline(transaction=False)
+    for n in range(12):
+        pipeline.setbit(f"wide{n}", 32 * MIB, 1)
+    return pipeline.execute(raise_on_error=False)
+
+
+@pytest.mark.parametrize("place", [0, 1], ids=["leader", "forwarded"])
+def test_the_limit_holds_within_a_pipeline(nodes, shared_cluster, place):
+    nodes[0].config_set("maxmemory", "10mb")
+    assert [reply == 0 or "maxmemory" not in str(reply) for reply in wide_writes(nodes[place])] == [True] * 3 + [
+        False
+    ] * 9
+    nodes[0].flushall()
+    nodes[0].config_set("maxmemory-policy", "allkeys-lru")
+    assert wide_writes(nodes[place]) == [0] * 12
+    assert nodes[0].info("memory")["used_memory_peak"] < 16 * MIB
+    shared_cluster.wait_converged()
+
+
+def test_the_limit_holds_within_a_pipeline_in_an_eventual_database(make_cluster):
+    cluster = make_cluster(1, eventual="1", maxmemory="10mb")
+    client = redis.Redis(port=cluster.ports[0], db=1)
+    wait_until(lambda: client.set("probe", 1), "the eventual database")
+    assert wide_writes(client).count(0) == 3
+    client.flushdb()
+    assert client.pipeline().setbit("a", 96 * MIB, 1).setbit("b", 9, 1).execute() == [0, 0], "a transaction ends"

@@ -24,6 +24,7 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.server.memory import Budget, memory_available
 from raftkv.store.kinds import KINDS
 from raftkv.store.weights import WEIGHTS
+from raftkv.versions import LATEST
 from tests.differential.groups import GROUPS
 from tests.unit.fast_twins import NOW_MS, USUAL
 
@@ -38,8 +39,9 @@ def commands(*lines, database=0):
 class Node:
     """A machine with its budget; ``quick``: it uses the fast path, and answers no writes."""
 
-    def __init__(self, *, quick=True, **own):
+    def __init__(self, *, quick=True, version=LATEST, **own):
         self.machine = StateMachine(answers_all=not quick)
+        self.machine.cluster_version = self.version = version
         self.budget = Budget(Settings(**own), self.machine, dict, 1 << 30, Random(1))
         self.machine.memory.on_settings = self.budget.read_settings
 
@@ -48,14 +50,18 @@ class Node:
         return NOW_MS + 100 * self.machine.index
 
     def apply(self, *groups):
-        return self.machine.apply(self.machine.index + 1, header(self.now, 3) + b"".join(map(encode_group, groups)))
+        return self.machine.apply(self.machine.index + 1, self.entry(groups))
+
+    def entry(self, groups):
+        return header(self.now, self.version) + b"".join(map(encode_group, groups))
 
     def lead(self, *groups, followers=()):
         orders, done = self.budget.orders(self.now, 1 << 20) or ([], lambda: None)
+        results = [one.apply(*orders, *groups) for one in (self, *followers)]
         for one in (self, *followers):
-            one.apply(*orders, *groups)
             one.budget.look(one.now, 100_000)
         done()
+        return results[0][len(orders) :]
 
     def read(self, line):
         return self.machine.read(0, [line.encode().split()], self.now, Random(1))[0]

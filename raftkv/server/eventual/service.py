@@ -104,7 +104,7 @@ class EventualDatabases:
         self._early: list[_Early] = []
         self.publish: Publish | None = None
         """Tells all subscribers what scripts publish: only this node runs them."""
-        self.is_full: Callable[[], bool] = lambda: False
+        self.room: Callable[[], int | None] = lambda: None
         """Whether commands that may take memory are refused now."""
         self.store = saved.store
         self.exchange = Exchange(self.store, self._send, self._records_came, _limits(settings))
@@ -264,7 +264,9 @@ class EventualDatabases:
 
     def _run_all(self) -> None:
         started = self._clock.monotonic()
-        self.runner.fill(full=self.is_full())
+        room, growth = self.room(), self.runner.growth
+        self.runner.fill(full=room is not None and room < 0)
+        growth.set_ceiling(None if room is None else growth.grown + room)
         crowds, self._singles = self._singles, []
         parts = started < self._parts_until
         for singles in crowds:
@@ -385,7 +387,8 @@ class EventualDatabases:
         commands = commands_in(group)
         if group.kind == TXN and (aborted := self.runner.abort(commands)) is not None:
             raise aborted
-        replies = self._execute(group.database, partial(self.runner.run, commands=commands), writes=True)
+        run = partial(self.runner.growth.run_atomically, commands=commands)
+        replies = self._execute(group.database, run, writes=True)
         reply: Reply = replies if group.kind == TXN else replies[0]
         return reply if group.run is None else (encode(reply, 2), encode(reply, 3))
 

@@ -1,7 +1,8 @@
 """What a node's data takes and may take, and the orders (:mod:`raftkv.machine.memory`) that follow if it leads.
 
 Redis makes room before each command; this does before each log entry, and in that same entry, so that eviction costs no
-round trip and no sync. It knows neither clock nor network.
+round trip and no sync. A ceiling (:mod:`raftkv.machine.growth`) bounds what the entry itself adds. It
+knows neither clock nor network.
 """
 
 from __future__ import annotations
@@ -16,10 +17,11 @@ from raftkv.config import CLUSTER_WIDE, ConfigError, Settings, change
 from raftkv.config_values import Limit
 from raftkv.machine.batch import Group
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.memory import evicting, filling
+from raftkv.machine.memory import ANY, EXPIRING, NONE, capping, evicting, filling
 from raftkv.server.memory.victims import Victims
 from raftkv.store.keyspace import Database
 from raftkv.store.usage import Usage
+from raftkv.versions import V4
 
 KEYS_A_STEP: Final = 8192
 """Of those that are there when counting begins, so many are counted at once."""
@@ -30,6 +32,12 @@ AHEAD_BYTES_MAX: Final = 64 * 1024
 """An eviction frees at least one in so many bytes of the limit, or so many: small entries share its fixed cost."""
 BYTES_AN_ELEMENT: Final = 16
 """For so many bytes of commands, one element of the large values that they have changed is weighed."""
+SLACK_SHARE: Final = 64
+SLACK_SHARE_EVICTING: Final = 8
+SLACK_BYTES_MIN: Final = 256 * 1024
+"""The ceiling lies one in so many bytes above the limit, and at least so many. It is renewed when it is off by half of
+that, so most entries carry no order. Evicting policies get more: their victims are better chosen by the next entry."""
+ROOM_BYTES_MAX: Final = 1 << 60
 MINUTE_MS: Final = 60_000
 
 
@@ -144,13 +152,16 @@ class Budget:
     def orders(self, now_ms: int, entry_bytes: int) -> tuple[list[Group], Callable[[], None]] | None:
         """What has to come first in the next entry, and what to call when that was applied or has failed."""
         self.look(now_ms, entry_bytes // BYTES_AN_ELEMENT)
+        groups, victims = self._make_room() if self.complete else ([], None)
+        groups += self._renew_ceiling()
+        return (groups, partial(self._done, victims)) if groups else None
+
+    def _make_room(self) -> tuple[list[Group], Victims | None]:
         memory, excess = self._machine.memory, self.excess
-        if not self.complete:
-            return None
         wanted = min(excess, BYTES_A_STEP + (0 if self._backlog is None else max(excess - self._backlog, 0)))
         self._backlog = excess - wanted
         if not (wanted or memory.full):
-            return None
+            return [], None
         victims = self._victims()
         if wanted:
             victims.choose(max(wanted, min(self.limit // AHEAD_SHARE, AHEAD_BYTES_MAX)))
@@ -159,11 +170,25 @@ class Budget:
         if full != memory.full:
             groups.append(filling(full=full))
         self._freeing += victims.freed
-        return (groups, partial(self._done, victims)) if groups else None
+        return groups, victims
+
+    def _renew_ceiling(self) -> list[Group]:
+        """The order for a new ceiling, unless the one in force is close enough. Keys not counted yet make it too high."""
+        memory, policy = self._machine.memory, self.settings.maxmemory_policy
+        headroom = memory.headroom
+        if not self.limit or self._machine.cluster_version < V4:
+            return [] if headroom is None else [capping(memory.revision, None)]
+        evictable = NONE if not self.evicts else EXPIRING if policy.startswith("volatile") else ANY
+        slack = max(self.limit // (SLACK_SHARE_EVICTING if self.evicts else SLACK_SHARE), SLACK_BYTES_MIN)
+        room = min(max(self.limit - self.used + self._freeing, 0) + slack, ROOM_BYTES_MAX)
+        if headroom is not None and evictable == memory.evictable and 2 * abs(headroom - room) <= slack:
+            return []
+        return [capping(memory.revision, self._machine.runner.growth.grown + room, evictable)]
 
     def _victims(self) -> Victims:
         return Victims(self.usages, self.settings.maxmemory_policy, self.settings.maxmemory_samples, self._rng)
 
-    def _done(self, victims: Victims) -> None:
-        self._freeing -= victims.freed
-        victims.release()
+    def _done(self, victims: Victims | None) -> None:
+        if victims is not None:
+            self._freeing -= victims.freed
+            victims.release()

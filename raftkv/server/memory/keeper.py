@@ -91,7 +91,8 @@ class MemoryKeeper:
         """What cannot wait for a client to write. It goes on by itself until all is done."""
         budget = self._budget
         budget.look(self._now_ms, effort)
-        self._proposer.governor = self if budget.counts or self._memory.full else None
+        governs = budget.counts or self._memory.full or self._memory.headroom is not None
+        self._proposer.governor = self if governs else None
         if self._busy:
             return
         if not budget.complete:
@@ -122,14 +123,17 @@ class MemoryKeeper:
         return not budget.limit or 8 * in_flight_bytes < max(budget.limit - budget.used, budget.limit // 16)
 
     # ------------------------------------------------------------ eventual databases
-    def is_full_here(self) -> bool:
-        """Whether they refuse what may take memory. A leader that evicts other keys gets a little time, if there is one."""
+    def room_here(self) -> int | None:
+        """Bytes that they may still take: negative when memory is full, None without a limit.
+
+        A leader that evicts other keys gets a little time, if there is one.
+        """
         budget = self._budget
         if not budget.limit:
-            return False
+            return None
         budget.look(self._now_ms)
         slack = budget.limit // 16 if budget.evicts and not self._memory.full else 0
-        return budget.used > budget.limit + slack
+        return budget.limit + slack - budget.used
 
     # ------------------------------------------------------------ other members
     def _report(self) -> None:

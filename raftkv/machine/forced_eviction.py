@@ -1,0 +1,47 @@
+"""Victims for an entry that outgrows ``maxmemory`` while it is applied (:mod:`raftkv.machine.growth`).
+
+Only the leader's orders can follow the uses of keys, which are local to each node. These victims follow from replicated
+state alone: keys that expire soonest under a ``volatile-`` policy, and else those of a random run of hash slots.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from heapq import merge
+from itertools import chain
+
+from raftkv.commands.random_draws import draw
+from raftkv.commands.registry import Context
+from raftkv.store.keyspace import Database
+from raftkv.store.sizes import KEY_BYTES, total_bytes
+from raftkv.store.slots import SLOTS
+
+
+def choose_victims(context: Context, wanted: int, *, expiring: bool) -> tuple[dict[int, list[bytes]], int]:
+    """Keys by database that take at least ``wanted`` bytes, or all that may go; and how many bytes they take."""
+    databases = context.keyspace.databases
+    victims: dict[int, list[bytes]] = {}
+    freed = 0
+    for number, key in _by_deadline(databases, wanted // KEY_BYTES + 1) if expiring else _by_slot(context):
+        victims.setdefault(number, []).append(key)
+        freed += total_bytes(key, databases[number].raw(key))
+        if freed >= wanted:
+            break
+    return victims, freed
+
+
+def _by_slot(context: Context) -> Iterator[tuple[int, bytes]]:
+    used = [(number, database) for number, database in enumerate(context.keyspace.databases) if database.size]
+    first = draw(context.rng, SLOTS)
+    for slot in chain(range(first, SLOTS), range(first)):
+        for number, database in used:
+            for key in database.bucket(slot):
+                yield number, key
+
+
+def _by_deadline(databases: list[Database], limit: int) -> Iterator[tuple[int, bytes]]:
+    def soonest(number: int) -> Iterator[tuple[int, int, bytes]]:
+        database = databases[number]
+        return ((database.expiries[key], number, key) for key in database.soonest_keys(limit))
+
+    return ((number, key) for _, number, key in merge(*map(soonest, range(len(databases)))))

@@ -1,0 +1,226 @@
+"""Keeps ``maxmemory`` within a log entry.
+
+The leader compares the real size of the data with the limit once per entry (:mod:`raftkv.server.memory`). That is enough
+for most commands, which add little more than their own bytes. But a short ``SETBIT`` or ``COPY`` can add half a gigabyte.
+
+Real sizes differ between replicas, so apply cannot use them. Instead every replica sums what such commands add, by the
+sizes of :mod:`raftkv.store.sizes`, in :attr:`GrowthLimit.grown`. The leader puts a *ceiling* for that sum into the log:
+its current value plus the free memory. Since the sum is cumulative, the ceiling also covers entries in flight. Above it,
+keys are evicted if the policy allows, and otherwise memory is full until the leader says that it is not.
+
+As in Redis, the check comes between commands, and never inside a script or a transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Final, TypeAlias
+
+from raftkv.commands.registry import TABLE, Argv, Command, Context, Gate, lookup
+from raftkv.errors import CommandError
+from raftkv.machine.alarms import takes_space
+from raftkv.protocol.replies import Reply
+from raftkv.store.keyspace import Database
+from raftkv.store.sizes import direct_bytes, element_bytes, is_container
+from raftkv.versions import V4
+
+AMPLIFYING: Final = frozenset(
+    b"""
+    BITFIELD BITOP COPY GEORADIUS GEORADIUSBYMEMBER GEOSEARCHSTORE JSON.ARRAPPEND JSON.ARRINSERT JSON.INDEX JSON.MERGE
+    JSON.MSET JSON.NUMINCRBY JSON.NUMMULTBY JSON.SET JSON.STRAPPEND PFADD PFDEBUG PFMERGE RESTORE SDIFFSTORE SETBIT
+    SETRANGE SINTERSTORE SORT SUNIONSTORE XREADGROUP ZDIFFSTORE ZINTERSTORE ZRANGESTORE ZUNIONSTORE
+    """.split()
+)
+"""Commands that can add far more than their own bytes. Their keys are measured before and after."""
+SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS".split())
+"""A script makes up its arguments, so its other writes count too, by their arguments."""
+RENAMES: Final = frozenset(b"MOVE RENAME RENAMENX".split())
+"""After these a key is gone, but its memory is not free."""
+_NEEDING_ROOM: Final = AMPLIFYING | SCRIPTS
+TRACKED: Final = _NEEDING_ROOM | RENAMES
+"""None of these may run in :mod:`raftkv.fast`, which counts nothing."""
+WORD_BYTES: Final = 48
+"""What an argument takes beside its bytes once it is stored."""
+CHARGES_KEPT: Final = 16
+"""After a check only the newest charges can still be given back, so that the next check is cheap."""
+
+Run: TypeAlias = Callable[[Context, Sequence[Argv]], list[Reply]]
+Evict: TypeAlias = Callable[[Context, int], int]
+"""Evicts at least so many bytes if it can, the same keys on every replica. Returns how many bytes went."""
+_Place: TypeAlias = tuple[Database, bytes]
+
+
+class GrowthLimit:
+    """Counts what commands add to the data, and acts above the ceiling.
+
+    ``runner`` runs the commands of scripts. ``on_full`` is called when no room can be made.
+    """
+
+    def __init__(self, runner: Gate, on_full: Callable[[], None]) -> None:
+        self._runner = runner
+        self._on_full = on_full
+        self.ceiling: int | None = None
+        """None: memory is not limited, and nothing is counted."""
+        self.grown = 0
+        self._evict: Evict | None = None
+        self._untracked = frozenset(name for name in TABLE if name.upper() not in TRACKED)
+        self._depth = 0
+        """Of scripts and transactions."""
+        self._in_script = False
+        self._index = 0
+        self._charges: dict[_Place, int] = {}
+        """What entry ``_index`` has added to each key. Given back if the key was only temporary."""
+
+    def set_ceiling(self, ceiling: int | None, evict: Evict | None = None) -> None:
+        """Let :attr:`grown` rise to ``ceiling``."""
+        self.ceiling, self._evict = ceiling, evict
+        self._charges.clear()
+        if ceiling is None:
+            self.grown = 0
+
+    def concerns(self, context: Context, commands: Sequence[Argv]) -> bool:
+        """Whether any of these commands may have to be counted."""
+        return (
+            self.ceiling is not None
+            and context.version >= V4
+            and (self._in_script or not self._untracked.issuperset([argv[0] for argv in commands]))
+        )
+
+    # ------------------------------------------------------------ between commands
+    def admit(self, context: Context, commands: Sequence[Argv]) -> None:
+        """Before a command or a transaction: make room if it may need much.
+
+        Other commands evict nothing. They leave that to the leader, which knows which keys are in use.
+        """
+        if self._is_above(context, commands):
+            self._enforce(context)
+
+    def settle(self, context: Context, commands: Sequence[Argv]) -> None:
+        """After a command or a transaction: refuse further writes at once if nothing may be evicted."""
+        if self._evict is None and self._is_above(context, commands):
+            self._enforce(context)
+
+    @contextmanager
+    def atomic(self) -> Iterator[None]:
+        """Nothing is evicted or refused for growth until the end of a transaction."""
+        self._depth += 1
+        try:
+            yield
+        finally:
+            self._depth -= 1
+
+    def _is_above(self, context: Context, commands: Sequence[Argv]) -> bool:
+        """Only tracked commands may lead to a check: another replica may run the others without coming here."""
+        if self._excess <= 0 or self._depth or context.full or context.version < V4:
+            return False
+        return any(argv[0].upper() in _NEEDING_ROOM for argv in commands)
+
+    @property
+    def _excess(self) -> int:
+        return 0 if self.ceiling is None else self.grown - self.ceiling
+
+    def _enforce(self, context: Context) -> None:
+        self._refund(context)
+        if self._excess > 0 and self._evict is not None:
+            self._charges.clear()  # or a victim would be given back twice
+            self.grown -= self._evict(context, self._excess)
+        if self._excess > 0:
+            context.full = True
+            self._on_full()
+
+    def _refund(self, context: Context) -> None:
+        """Take back what was charged for keys that were deleted or overwritten since, by commands that are not counted."""
+        remaining = []
+        for (database, key), charged in self._charges_of(context).items():
+            value = database.raw(key)
+            left = charged if is_container(value) else min(charged, direct_bytes(key, value))
+            self.grown -= charged - left
+            if left > 0:
+                remaining.append(((database, key), left))
+        self._charges = dict(remaining[-CHARGES_KEPT:])
+
+    def _charges_of(self, context: Context) -> dict[_Place, int]:
+        if self._index != context.index:  # a snapshot has none of them, so they must not outlive their entry
+            self._index = context.index
+            self._charges.clear()
+        return self._charges
+
+    # ------------------------------------------------------------ counting
+    def measure(self, run: Run, context: Context, commands: Sequence[Argv]) -> list[Reply]:
+        """``run`` the commands, and count what they add."""
+        replies: list[Reply] = []
+        for argv in commands:
+            name = argv[0].upper()
+            if name in AMPLIFYING:
+                replies += self._run_amplifying(run, context, argv)
+            elif name in SCRIPTS:
+                replies += self._run_script(run, context, argv)
+            else:
+                replies += run(context, (argv,))
+                if isinstance(replies[-1], CommandError):
+                    continue
+                if name in RENAMES:
+                    self._charges_of(context).pop((context.db, argv[1]), None)
+                elif self._in_script:
+                    self._charge_arguments(context, lookup(argv), argv)
+        return replies
+
+    def _run_script(self, run: Run, context: Context, argv: Argv) -> list[Reply]:
+        gate, context.gate = context.gate, context.gate or self._runner
+        self._in_script = True
+        try:
+            with self.atomic():
+                return run(context, (argv,))
+        finally:
+            context.gate, self._in_script = gate, False
+
+    def _charge_arguments(self, context: Context, command: Command, argv: Argv) -> None:
+        if takes_space(command):
+            size = sum(map(len, argv)) + WORD_BYTES * len(argv)
+            if command.keys == (1, 1, 1):
+                self._charge(context, (context.db, argv[1]), size)
+            else:
+                self.grown += size
+
+    def _run_amplifying(self, run: Run, context: Context, argv: Argv) -> list[Reply]:
+        before = {place: _sketch(*place) for place in _places(context, argv)}
+        indexes = _index_bytes(context.db)
+        replies = run(context, (argv,))
+        self.grown += _index_bytes(context.db) - indexes
+        for place, (old_bytes, old) in before.items():
+            new_bytes, new = _sketch(*place)
+            growth = new_bytes - old_bytes + (0 if new is old else element_bytes(new) - element_bytes(old))
+            if growth:
+                self._charge(context, place, growth)
+        return replies
+
+    def _charge(self, context: Context, place: _Place, size: int) -> None:
+        charges = self._charges_of(context)
+        charges[place] = charges.get(place, 0) + size
+        self.grown += size
+
+
+def _places(context: Context, argv: Argv) -> list[_Place]:
+    """The keys that a command may write."""
+    try:
+        command = lookup(argv)
+        keys = command.keys_of(argv)
+    except CommandError:
+        return []
+    if command.name == "COPY" and len(argv) > 4:  # it may name another database
+        return [(database, argv[2]) for database in context.keyspace.databases]
+    return [(context.db, key) for key in keys]
+
+
+def _sketch(database: Database, key: bytes) -> tuple[int, Any]:
+    """Enough to tell later how a key has grown: containers are replaced whole, and are only measured if they were.
+
+    A string is not held, because a second reference would make ``SETBIT`` copy it.
+    """
+    value = database.raw(key)
+    return direct_bytes(key, value), value if is_container(value) else None
+
+
+def _index_bytes(database: Database) -> int:
+    return 0 if database.collections is None else database.collections.memory
