@@ -63,6 +63,8 @@ class Profile:
     """Clients that publish, each with some that subscribe."""
     pipelines: int = 0
     """Plain clients that pipeline their writes through one node."""
+    maxmemory: int = 0
+    """Bytes. With a limit, the clients of :mod:`chaos.sim.memory` run; others do not expect eviction."""
     think_s: float = 0.1
     value_bytes: int = 24
     documents: int = 0
@@ -132,6 +134,7 @@ _ALL: Final = (
     Profile("lease", "leases of leaders that are cut off, on clocks that differ by as much as is allowed", {"deaf_transfer": 3, "slow_leader": 4, "forgetful_voter": 3, "isolate_leader": 1, "pause": 2, "kill": 1}, 1.2, think_s=0.03, clients=32, clock_rate=0.05, read_lease=True, election_s=(0.8, 0.84), request_s=0.2, trust=0.4, hot=0.7),
     Profile("relaxed", "bounded, local and token reads on nodes that are cut off, stopped or behind", {"isolate_follower": 3, "isolate_leader": 2, "partition": 2, "slow_link": 2, "pause": 3, "kill": 2, "transfer": 1}, 0.6, think_s=0.012, clients=12, relaxed=0.8, hot=0.4, clock_rate=0.05),
     Profile("expiry", "keys that expire and are kept in the last moment, while leaders with other dates come and go", {"transfer": 6, "isolate_leader": 2, "kill_leader": 1, "isolate_follower": 1, "slow_link": 1}, 0.5, expiring=4, skew_ms=3000, clients=2),
+    Profile("memory", "a cache at maxmemory: evictions, refusals and mass expiry, beside crashes and new leaders", {"kill": 3, "kill_leader": 2, "power": 1, "isolate_leader": 2, "isolate_follower": 2, "transfer": 3}, 0.6, maxmemory=300_000, clients=0, snapshot_entries=15, retain_bytes=0, think_s=0.08, chunk_bytes=20_000, segment_bytes=256 << 10),
     Profile("waiting", "clients that wait for elements, at nodes that are cut off, killed and lead no more", {"kill": 3, "kill_leader": 3, "isolate_leader": 2, "isolate_follower": 2, "partition": 1, "transfer": 3, "power": 1, "power_all": 1, "break": 5, "one_way": 2, "half_open": 2}, 0.5, latency_s=0.004, retain_bytes=0, waiting=2, clients=1, snapshot_entries=60, think_s=0.1, request_s=1.0),
     Profile("forwarding", "plain clients that pipeline through one node each, while leaders die and links break", {"kill_leader": 4, "isolate_leader": 2, "transfer": 3, "break": 5, "half_open": 1, "one_way": 1, "isolate_follower": 1, "kill": 1}, 0.6, latency_s=0.004, snapshot_entries=80, pipelines=5, clients=1, think_s=0.05, request_s=2.0),
     Profile("channels", "publishers and subscribers, at nodes that are cut off, killed and lead no more", {"kill": 2, "kill_leader": 2, "isolate_leader": 2, "partition": 1, "one_way": 1, "half_open": 1, "transfer": 3, "break": 4}, 0.7, publishers=2, clients=1, snapshot_entries=30, retain_bytes=0, think_s=0.15),

@@ -23,6 +23,7 @@ from chaos.sim.expiring import Asking, expiring_clients
 from chaos.sim.jobs import jobs_of
 from chaos.sim.known import judge
 from chaos.sim.member import Member
+from chaos.sim.memory import MemoryChecks
 from chaos.sim.nemesis import FAULTS
 from chaos.sim.pipelines import Pipeliner
 from chaos.sim.profiles import CHUNK_BYTES, PROFILES, Profile
@@ -102,6 +103,8 @@ class World(Scene):
         self.clients += [Pipeliner(self, number) for number in range(profile.pipelines)]
         self.documents, self.administrators = Documents(self), Administrators(self)
         self.clients += self.documents.clients + self.administrators.clients
+        self.memory = MemoryChecks(self)
+        self.clients += self.memory.clients()
         self.faults: Counter[str] = Counter()
         self.coverage: Counter[coverage.Cell] = Counter()
         self.fault_number = 0
@@ -230,6 +233,7 @@ class World(Scene):
             for member in map(self.members.__getitem__, self.ids):
                 self.documents.judge(member)
                 self.administrators.judge(member, leader)
+            self.memory.judge(leader)
 
     def _settled(self) -> bool:
         leader = self.leader()

@@ -1,0 +1,205 @@
+"""A cache under ``maxmemory``: eviction, refused writes and mass expiry, through every fault of a profile.
+
+The leader's orders come from the production :class:`~raftkv.server.memory.Budget`, one for each life of each node. Checked:
+
+* ``above maxmemory``: no entry leaves the data much above the limit, however much its commands ask for;
+* ``expiry behind``: while expired keys wait to be removed, the number of keys with a deadline does not grow, and at
+  the end none waits;
+* ``memory state``: after each entry, all replicas have the same number of keys and the same state of the limit;
+* ``wrong victim``: unless the policy is an ``allkeys-`` one, an acknowledged key without a deadline stays;
+* ``refused write``: a write that was answered with OOM has not happened.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Any, Final
+
+from chaos.sim.checks import Violation
+from chaos.sim.expiring import Asking
+from chaos.sim.member import Member
+from chaos.sim.scene import Scene
+from raftkv.config import Settings
+from raftkv.errors import OutOfMemoryError, RaftKVError
+from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
+from raftkv.machine.expiry import WORK_PER_ENTRY
+from raftkv.machine.machine import GroupResult, StateMachine
+from raftkv.protocol.encoder import encode_commands
+from raftkv.server.memory import Budget
+from raftkv.server.memory.budget import SLACK_BYTES_MIN
+from raftkv.versions import LATEST, V4
+
+POLICIES: Final = ("noeviction", "allkeys-lru", "volatile-lru", "allkeys-lfu", "volatile-ttl", "allkeys-random")
+"""One of these a run, by its seed."""
+WIDE_BYTES: Final = 50_000
+WIDE_WRITES: Final = 40
+"""A pipeline of so many wide values is several times the limit."""
+BURST_KEYS: Final = 3 * WORK_PER_ENTRY // 2
+EXCESS_BYTES_MAX: Final = 3 * SLACK_BYTES_MIN // 2 + 2 * WIDE_BYTES + 2 * 250 * BURST_KEYS
+"""The slack of the ceiling, one transaction, and the ordinary writes of the entries in flight."""
+LATE_MS: Final = 1000
+ANSWER_S: Final = 0.5
+"""A client sends its next request after so long, also without an answer."""
+WIDE_SCRIPT: Final = b"redis.call('SETRANGE', KEYS[1], ARGV[1], 'x') return redis.call('PEXPIRE', KEYS[1], ARGV[2])"
+
+
+class MemoryChecks:
+    """Gives each life of each node a budget, and watches the entries that it applies."""
+
+    def __init__(self, world: Scene) -> None:
+        self.world = world
+        self.policy = POLICIES[world.seed % len(POLICIES)]
+        self.kept: list[bytes] = []
+        """Acknowledged keys without a deadline."""
+        self.refused: list[bytes] = []
+        self._budgets: dict[str, tuple[StateMachine, Budget]] = {}
+        self._states: dict[int, tuple[str, object]] = {}
+        """By index: who applied the entry first, and what came of it."""
+
+    def clients(self) -> list[Asking]:
+        """None unless the profile has a limit."""
+        count = 2 if self.world.profile.maxmemory else 0
+        return [CacheClient(self.world, f"cache-{number}", self) for number in range(count)]
+
+    def budget_of(self, member: Member) -> Budget:
+        """The budget of the node's present life. Its entries are checked from the first call on."""
+        machine, known = member.machine, self._budgets.get(member.id)
+        if known is not None and known[0] is machine:
+            return known[1]
+        settings = Settings(maxmemory=str(self.world.profile.maxmemory), maxmemory_policy=self.policy)
+        budget = Budget(settings, machine, dict, 1 << 30, Random(member.rng.random()))  # noqa: S311 -- seeded on purpose
+        self._budgets[member.id] = machine, budget
+        vars(machine)["apply"] = partial(self._apply, member, budget, machine.apply)
+        return budget
+
+    def _apply(
+        self, member: Member, budget: Budget, apply: Callable[[int, bytes], list[GroupResult]], index: int, entry: bytes
+    ) -> list[GroupResult]:
+        machine = member.machine
+        deadlines = machine.keyspace[0].expires_count
+        results = apply(index, entry)
+        database = machine.keyspace[0]
+        if entry[1] >= V4 and database.due_keys(1) and database.expires_count > deadlines:
+            text = f"entry {index} takes {member.id} from {deadlines} to {database.expires_count} deadlines"
+            raise Violation("expiry behind", f"{text}, and leaves expired keys")
+        state = database.size, machine.memory.packed()
+        first, expected = self._states.setdefault(index, (member.id, state))
+        if state != expected:
+            raise Violation("memory state", f"after entry {index} {member.id} has {state}, {first} had {expected}")
+        budget.look(int(1000 * member.monotonic()))
+        if budget.used > budget.limit + EXCESS_BYTES_MAX:
+            raise Violation("above maxmemory", f"{member.id} uses {budget.used} of {budget.limit} after entry {index}")
+        return results
+
+    def judge(self, leader: Member) -> None:
+        """At the end of the run."""
+        database, due_ms = leader.machine.keyspace[0], leader.machine.next_expiry_ms
+        if self.kept and due_ms is not None and due_ms < leader.serving.time.wall_ms() - LATE_MS:
+            raise Violation("expiry behind", f"{leader.id} still holds a key that expired at {due_ms}")
+        for key in () if self.policy.startswith("allkeys") else self.kept:
+            if database.raw(key) is None:
+                raise Violation("wrong victim", f"{key.decode()} has no deadline, and is gone under {self.policy}")
+        for key in self.refused:
+            if database.raw(key) is not None:
+                raise Violation("refused write", f"{key.decode()} is there, though its write was answered with OOM")
+
+
+class CacheClient(Asking):
+    """Sends requests to the leader, as its proposer would: each one an entry, behind the orders of its budget."""
+
+    def __init__(self, world: Scene, name: str, checks: MemoryChecks) -> None:
+        super().__init__(world, name)
+        self._checks = checks
+        self._keys = self._requests = 0
+        self._planned: list[Callable[[], tuple[int, list[list[bytes]]]]] = []
+        """Requests that follow each other without a pause, so that no tick comes between them."""
+
+    def next(self) -> None:
+        for member in self.world.members.values():
+            if member.up:
+                self._checks.budget_of(member)
+        self._read()
+        leader = self.world.leader()
+        core = leader and leader.replica.core
+        if leader is None or core is None or core.log.term_at(core.applied) != core.term:
+            self.pause(0.02)
+            return
+        self.busy = True
+        self._requests += 1
+        if not self._planned:
+            plans = [self._keep], [self._wide], [self._scripts], [self._together], [self._burst] * 3
+            (self._planned,) = self.rng.choices(plans, (16, 4, 2, 4, 1))
+        self.world.scheduler.after(ANSWER_S, self._finish, self._requests)
+        leader.later(0.0, self._propose, leader, *self._planned.pop()(), self._requests)
+
+    def _read(self) -> None:
+        """Reads are uses that only one node knows of."""
+
+        def done(_value: object, error: RaftKVError | None) -> None:
+            self.world.history.reads += error is None
+
+        member = self.member()
+        if member is not None and self._checks.kept:
+            member.read([b"GET", self.rng.choice(self._checks.kept)], done)
+
+    # ------------------------------------------------------------ requests
+    def _key(self) -> bytes:
+        self._keys += 1
+        return b"%s:%d" % (self.name.encode(), self._keys)
+
+    def _life(self) -> bytes:
+        return b"%d" % self.rng.choice((20, 100, 300))
+
+    def _keep(self) -> tuple[int, list[list[bytes]]]:
+        return PLAIN, [[b"SET", self._key(), b"kept"]]
+
+    def _wide(self) -> tuple[int, list[list[bytes]]]:
+        """Copies inherit the deadline, so all of this goes again whatever is refused."""
+        source = self._key()
+        copies = [[b"COPY", source, self._key()] for _ in range(WIDE_WRITES)]
+        return PLAIN, [[b"SETRANGE", source, b"%d" % WIDE_BYTES, b"x"], [b"PEXPIRE", source, self._life()], *copies]
+
+    def _scripts(self) -> tuple[int, list[list[bytes]]]:
+        arguments = b"%d" % WIDE_BYTES, self._life()
+        return PLAIN, [[b"EVAL", WIDE_SCRIPT, b"1", self._key(), *arguments] for _ in range(WIDE_WRITES)]
+
+    def _together(self) -> tuple[int, list[list[bytes]]]:
+        key = self._key()
+        return TXN, [[b"SETBIT", key, b"%d" % (8 * WIDE_BYTES), b"1"], [b"PEXPIRE", key, self._life()]]
+
+    def _burst(self) -> tuple[int, list[list[bytes]]]:
+        return PLAIN, [[b"PSETEX", self._key(), b"1", b"v"] for _ in range(BURST_KEYS)]
+
+    # ------------------------------------------------------------ at the leader
+    def _propose(self, leader: Member, kind: int, commands: list[list[bytes]], number: int) -> None:
+        if not leader.replica.core.is_leader:
+            return
+        data = encode_commands(commands)
+        preface = self._checks.budget_of(leader).orders(int(1000 * leader.monotonic()), len(data))
+        orders, release = preface or ([], lambda: None)
+
+        def applied(results: Any, error: RaftKVError | None) -> None:
+            release()
+            if error is None:
+                self._note(commands, results[-1])
+            self.world.scheduler.after(0.0, self._finish, number)
+
+        groups = [*orders, Group(kind, 0, len(commands), data)]
+        entry = header(leader.serving.time.wall_ms(), LATEST) + b"".join(map(encode_group, groups))
+        leader.replica.propose(entry, applied)
+
+    def _note(self, commands: list[list[bytes]], replies: Any) -> None:
+        history = self.world.history
+        history.acknowledged += 1
+        history.last_acknowledged_s = self.world.scheduler.now
+        for argv, reply in zip(commands, replies, strict=True) if isinstance(replies, list) else ():
+            if isinstance(reply, OutOfMemoryError):
+                self._checks.refused.append(argv[2] if argv[0] == b"COPY" else argv[1])
+            elif argv[0] == b"SET":
+                self._checks.kept.append(argv[1])
+
+    def _finish(self, number: int) -> None:
+        if self.busy and number == self._requests:
+            self.pause(0.001 if self._planned else self.world.profile.think_s)
