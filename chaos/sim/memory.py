@@ -27,8 +27,7 @@ from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.expiry import WORK_PER_ENTRY
 from raftkv.machine.machine import GroupResult, StateMachine
 from raftkv.protocol.encoder import encode_commands
-from raftkv.server.memory import Budget
-from raftkv.server.memory.budget import SLACK_BYTES_MIN
+from raftkv.server.memory import SLACK_BYTES_MIN, Budget
 from raftkv.versions import LATEST, V4
 
 POLICIES: Final = ("noeviction", "allkeys-lru", "volatile-lru", "allkeys-lfu", "volatile-ttl", "allkeys-random")
@@ -122,8 +121,7 @@ class CacheClient(Asking):
                 self._checks.budget_of(member)
         self._read()
         leader = self.world.leader()
-        core = leader and leader.replica.core
-        if leader is None or core is None or core.log.term_at(core.applied) != core.term:
+        if leader is None or leader.log.term_at(leader.replica.core.applied) != leader.replica.core.term:
             self.pause(0.02)
             return
         self.busy = True

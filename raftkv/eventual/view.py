@@ -136,7 +136,7 @@ class View(Database):
     def drop(self, key: bytes) -> Mark | None:
         """Forget a key without reading its value or producing an operation. Returns its metadata."""
         self.size -= self.bucket(key_slot(key)).pop(key, None) is not None
-        self._expires.pop(key, None)
+        self._drop_deadline(key)
         if self.ledger is not None:
             self.ledger.forget(key)
         return self.entries[shard_of(key)].pop(key, None)

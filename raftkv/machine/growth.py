@@ -13,8 +13,7 @@ As in Redis, the check comes between commands, and never inside a script or a tr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeAlias
 
 from raftkv.commands.registry import TABLE, Argv, Command, Context, Gate, lookup
@@ -101,14 +100,15 @@ class GrowthLimit:
         if self._evict is None and self._is_above(context, commands):
             self._enforce(context)
 
-    @contextmanager
-    def atomic(self) -> Iterator[None]:
-        """Nothing is evicted or refused for growth until the end of a transaction."""
+    def run_atomically(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
+        """Have the runner run a transaction, with no check between its commands."""
         self._depth += 1
         try:
-            yield
+            replies = self._runner.run(context, commands)
         finally:
             self._depth -= 1
+        self.settle(context, commands)
+        return replies
 
     def _is_above(self, context: Context, commands: Sequence[Argv]) -> bool:
         """Only tracked commands may lead to a check: another replica may run the others without coming here."""
@@ -169,10 +169,11 @@ class GrowthLimit:
     def _run_script(self, run: Run, context: Context, argv: Argv) -> list[Reply]:
         gate, context.gate = context.gate, context.gate or self._runner
         self._in_script = True
+        self._depth += 1
         try:
-            with self.atomic():
-                return run(context, (argv,))
+            return run(context, (argv,))
         finally:
+            self._depth -= 1
             context.gate, self._in_script = gate, False
 
     def _charge_arguments(self, context: Context, command: Command, argv: Argv) -> None:

@@ -203,7 +203,7 @@ def test_a_ceiling_is_void_when_the_settings_have_changed_meanwhile():
 
 def test_older_entries_are_checked_once_as_when_they_were_written():
     node = Node(maxmemory=LIMIT, version=V3)
-    assert node.budget.orders(node.now, 0) is None
+    assert node.budget.orders(node.now, 0, V3) is None
     node.apply(capping(0, 1), commands(*steps("SETBIT")), transaction("SETBIT last 9 1"))
     assert node.read("DBSIZE") == 13
 

@@ -41,7 +41,7 @@ class Node:
 
     def __init__(self, *, quick=True, version=LATEST, **own):
         self.machine = StateMachine(answers_all=not quick)
-        self.machine.cluster_version = self.version = version
+        self.version = version
         self.budget = Budget(Settings(**own), self.machine, dict, 1 << 30, Random(1))
         self.machine.memory.on_settings = self.budget.read_settings
 
@@ -56,7 +56,7 @@ class Node:
         return header(self.now, self.version) + b"".join(map(encode_group, groups))
 
     def lead(self, *groups, followers=()):
-        orders, done = self.budget.orders(self.now, 1 << 20) or ([], lambda: None)
+        orders, done = self.budget.orders(self.now, 1 << 20, self.version) or ([], lambda: None)
         results = [one.apply(*orders, *groups) for one in (self, *followers)]
         for one in (self, *followers):
             one.budget.look(one.now, 100_000)

@@ -21,7 +21,7 @@ from raftkv.machine.memory import ANY, EXPIRING, NONE, capping, evicting, fillin
 from raftkv.server.memory.victims import Victims
 from raftkv.store.keyspace import Database
 from raftkv.store.usage import Usage
-from raftkv.versions import V4
+from raftkv.versions import LATEST, V4
 
 KEYS_A_STEP: Final = 8192
 """Of those that are there when counting begins, so many are counted at once."""
@@ -149,11 +149,13 @@ class Budget:
             return bool(self.excess)
         return not self.excess or self._victims().possible
 
-    def orders(self, now_ms: int, entry_bytes: int) -> tuple[list[Group], Callable[[], None]] | None:
-        """What has to come first in the next entry, and what to call when that was applied or has failed."""
+    def orders(
+        self, now_ms: int, entry_bytes: int, version: int = LATEST
+    ) -> tuple[list[Group], Callable[[], None]] | None:
+        """What has to come first in the next entry, of ``version``, and what to call when that was applied or has failed."""
         self.look(now_ms, entry_bytes // BYTES_AN_ELEMENT)
         groups, victims = self._make_room() if self.complete else ([], None)
-        groups += self._renew_ceiling()
+        groups += self._renew_ceiling(version)
         return (groups, partial(self._done, victims)) if groups else None
 
     def _make_room(self) -> tuple[list[Group], Victims | None]:
@@ -172,11 +174,11 @@ class Budget:
         self._freeing += victims.freed
         return groups, victims
 
-    def _renew_ceiling(self) -> list[Group]:
+    def _renew_ceiling(self, version: int) -> list[Group]:
         """The order for a new ceiling, unless the one in force is close enough. Keys not counted yet make it too high."""
         memory, policy = self._machine.memory, self.settings.maxmemory_policy
         headroom = memory.headroom
-        if not self.limit or self._machine.cluster_version < V4:
+        if not self.limit or version < V4:
             return [] if headroom is None else [capping(memory.revision, None)]
         evictable = NONE if not self.evicts else EXPIRING if policy.startswith("volatile") else ANY
         slack = max(self.limit // (SLACK_SHARE_EVICTING if self.evicts else SLACK_SHARE), SLACK_BYTES_MIN)

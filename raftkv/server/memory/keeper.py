@@ -115,7 +115,7 @@ class MemoryKeeper:
         return core.is_leader and core.log.term_at(core.applied) == core.term and self._proposer.version >= V3
 
     def preface(self, entry_bytes: int) -> Preface | None:
-        return self._budget.orders(self._now_ms, entry_bytes) if self._leads else None
+        return self._budget.orders(self._now_ms, entry_bytes, self._proposer.version) if self._leads else None
 
     def allows(self, in_flight_bytes: int) -> bool:
         """Entries on their way are not counted yet, and small keys take several times the bytes of their commands."""
