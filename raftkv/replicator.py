@@ -68,6 +68,10 @@ class PeerStatus:
     """A learner that becomes a voter when it has caught up."""
     replaces: str = ""
     """The voter that is removed right before that."""
+    version: int = 0
+    """The highest cluster version that it supports; 0 until it has connected to this process."""
+    version_limit: int = 0
+    """Its ``max_cluster_version``."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -100,7 +100,7 @@ def _command(name: str) -> Callable[[Callable[..., None]], None]:
 
 @_command("status")
 def _status(admin: Admin, link: Link) -> None:
-    """Show who belongs to the cluster, who leads, and how far each member is."""
+    """Show who belongs to the cluster, who leads, how far each member is, and the cluster version."""
     from raftkv.cli.members import summary, table
 
     group = admin.look()

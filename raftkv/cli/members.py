@@ -48,6 +48,10 @@ class Group:
     def get(self, node_id: str) -> Fields | None:
         return next((one for one in self.members if one["node"] == node_id), None)
 
+    def is_too_old(self, member: Fields) -> bool:
+        """Whether the member is known not to support the cluster version, so that the others refuse its links."""
+        return bool(0 < member.get("supported_version", 0) < self.fields.get("cluster_version", 0))
+
     @property
     def voters(self) -> int:
         return sum(one["voter"] for one in self.members)
@@ -103,7 +107,9 @@ class Admin:
     def wait(
         self, node_id: str, *, within_s: float, tell: Callable[[str], None], monotonic: Callable[[], float]
     ) -> Group:
-        """Until ``node_id`` votes. Raises GoneError when it is removed, RaftKVError when time is up."""
+        """Until ``node_id`` votes. Raises GoneError when it is removed, RaftKVError when it is too old or
+        time is up.
+        """
         until = monotonic() + within_s
         while True:
             group = self.look()
@@ -112,6 +118,12 @@ class Admin:
                 raise GoneError(f"{node_id} is no member any more: somebody removed it")
             if member["voter"]:
                 return group
+            if group.is_too_old(member):
+                raise RaftKVError(
+                    f"{node_id} supports cluster version {member['supported_version']}, and this cluster is at "
+                    f"{group.fields['cluster_version']}: it gets no data and no vote. Upgrade it, or run: raftkv cluster "
+                    f"remove {node_id}"
+                )
             progress = describe(member)
             if monotonic() >= until:
                 msg = f"not yet a voter after {within_s:g} s ({progress}); it goes on by itself, see: raftkv cluster status"
@@ -165,6 +177,8 @@ def summary(group: Group) -> str:
     text = f"cluster {fields['cluster']}, leader {leader}, term {fields['term']}: {group.strength}" + (
         f"; {_counted(learners, 'learner')}" if learners else ""
     )
+    if "cluster_version" in fields:  # older nodes do not say
+        text += f"; cluster version {fields['cluster_version']}"
     if fields["changing"]:
         text += f"; a change of the members (entry {fields['configuration_index']}) is not committed yet"
     databases = fields.get("eventual_databases")  # older nodes do not say
@@ -179,8 +193,8 @@ def _counted(number: int, what: str) -> str:
 
 def table(group: Group) -> str:
     """All members, one a line."""
-    columns = ("node", "role", "behind", "heard of", "clients", "peers", "disk", "")
-    return tables.table(columns, (_row(one, group) for one in group.members), {"behind", "heard of"})
+    columns = ("node", "role", "supports", "behind", "heard of", "clients", "peers", "disk", "")
+    return tables.table(columns, (_row(one, group) for one in group.members), {"supports", "behind", "heard of"})
 
 
 def _row(member: Fields, group: Group) -> list[str]:
@@ -190,14 +204,19 @@ def _row(member: Fields, group: Group) -> list[str]:
     notes = []
     if not member["connected"]:
         notes.append("not connected")
+    supported, limit = member.get("supported_version", 0), member.get("max_cluster_version", 0)
+    if group.is_too_old(member):
+        notes.append("too old for this cluster: upgrade it")
+    elif limit < supported:
+        notes.append(f"max_cluster_version {limit}")
     if member["replaces"]:
         notes.append(f"takes the place of {member['replaces']}")
     elif member["promote"]:
         notes.append("will be promoted")
     behind = "" if leads or member["lag"] < 0 else str(member["lag"])
     return [
-        member["node"], member["role"], behind, heard, member["client_address"] or "?", member["peer_address"] or "?",
-        member["disk"] or "?", ", ".join(notes),
+        member["node"], member["role"], str(supported or "?"), behind, heard, member["client_address"] or "?",
+        member["peer_address"] or "?", member["disk"] or "?", ", ".join(notes),
     ]  # fmt: skip
 
 

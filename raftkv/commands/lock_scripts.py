@@ -2,13 +2,17 @@
 
 Before raftkv ran scripts it knew these three by themselves: a log of that time calls them, and nothing in it has loaded
 them. So EVALSHA finds them here when nobody else has. Two have other digests since redis-py 8.2.
+
+A cluster that ran that release keeps its native functions for as long as it is at version 1 (``Context.native_locks``).
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from raftkv.commands.registry import Argv
+from raftkv.commands.args import INT64_MAX, INT64_MIN, invalid_expire, parse_int
+from raftkv.commands.registry import Argv, Context
+from raftkv.errors import CommandError
 
 _OWNED: Final = b"if redis.call('get', KEYS[1]) ~= ARGV[1] then return 0 end "
 _LEFT: Final = b"""
@@ -21,18 +25,18 @@ _SET: Final = b"redis.call('pexpire', KEYS[1], wanted) return 1"
 _SET_IF_POSITIVE: Final = b"if wanted > 0 then redis.call('pexpire', KEYS[1], wanted) end return 1"
 _WANTED: Final = b"local wanted = tonumber(ARGV[2]) "
 
+_RELEASE: Final = b"c3f8721cbb97f72bc19e972846bd7aaf91901658"
+_EXTEND: Final = b"a4e8783852e6b949f9ef3a97212805108459a890"
+_REACQUIRE: Final = b"1cac51482acf5858da00f6d685d68f886cd6b6b2"
+
 LOCK_SCRIPTS: Final = {
-    b"c3f8721cbb97f72bc19e972846bd7aaf91901658": _OWNED + b"redis.call('del', KEYS[1]) return 1",
-    b"a4e8783852e6b949f9ef3a97212805108459a890": _OWNED + _LEFT + _SET,
+    _RELEASE: _OWNED + b"redis.call('del', KEYS[1]) return 1",
+    _EXTEND: _OWNED + _LEFT + _SET,
     b"f335028e570b0f7f958d558097d9857b8dd9b09b": _OWNED + _LEFT + _SET_IF_POSITIVE,
-    b"1cac51482acf5858da00f6d685d68f886cd6b6b2": _OWNED + _WANTED + _SET,
+    _REACQUIRE: _OWNED + _WANTED + _SET,
     b"86adac77e1e4eac7090cbbe12386ad98a2b4124c": _OWNED + _WANTED + _SET_IF_POSITIVE,
 }
-_VERSION_1_ARGUMENTS: Final = {
-    b"c3f8721cbb97f72bc19e972846bd7aaf91901658": 1,
-    b"a4e8783852e6b949f9ef3a97212805108459a890": 3,
-    b"1cac51482acf5858da00f6d685d68f886cd6b6b2": 2,
-}
+_VERSION_1_ARGUMENTS: Final = {_RELEASE: 1, _EXTEND: 3, _REACQUIRE: 2}
 """The scripts that version 1 has built in, and how many arguments each takes after its key."""
 _TTL_DIGITS_MAX: Final = 12
 """Lua passes numbers of this size on without an exponent."""
@@ -48,3 +52,27 @@ def runs_in_version_1(argv: Argv) -> bool:
     if _VERSION_1_ARGUMENTS.get(argv[1].lower()) != len(argv) - 4:
         return False
     return all(ttl.isdigit() and ttl[:1] != b"0" and len(ttl) <= _TTL_DIGITS_MAX for ttl in argv[5:6])
+
+
+def run_natively(ctx: Context, name: bytes, keys: list[bytes], args: list[bytes]) -> int:
+    """EVALSHA as release 7ed8c9e executed it. Raises CommandError."""
+    name = name.lower()
+    wanted = _VERSION_1_ARGUMENTS.get(name)
+    if wanted is None:
+        raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
+    if not keys or len(args) < wanted:
+        raise CommandError(f"this script needs a key and {wanted} argument(s)")
+    key, db = keys[0], ctx.db
+    at_ms = db.expire_at(key)
+    if db.typed(key, bytes) != args[0] or (name == _EXTEND and at_ms is None):
+        return 0
+    if name == _RELEASE:
+        db.delete(key)
+        return 1
+    ttl_ms = parse_int(args[1])
+    if name == _EXTEND and args[2] == b"0" and at_ms is not None:
+        ttl_ms += at_ms - ctx.now_ms
+    if not INT64_MIN <= ttl_ms <= INT64_MAX - ctx.now_ms:
+        raise invalid_expire("pexpire")
+    db.set_expiry(key, ctx.now_ms + ttl_ms)
+    return 1

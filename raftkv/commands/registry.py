@@ -71,6 +71,8 @@ class Context:
     caller: Caller | None = None
     full: bool = False
     """Commands that may take memory are refused."""
+    native_locks: bool = False
+    """EVALSHA knows only the built-in functions of version 1 (:mod:`raftkv.commands.lock_scripts`)."""
 
     @property
     def db(self) -> Database:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.commands.json_versions import note_script
-from raftkv.commands.lock_scripts import LOCK_SCRIPTS
+from raftkv.commands.lock_scripts import LOCK_SCRIPTS, run_natively
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.script_runs import Script, digest_of, keys_of_script, number_of_keys, runs_of
 from raftkv.errors import CommandError
@@ -86,6 +86,8 @@ def eval_ro(ctx: Context, argv: Argv) -> Reply:
 def _run_known(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
     name = argv[1] if len(argv[1]) == _SHA_LENGTH else b""
     count = number_of_keys(argv) if name else 0
+    if ctx.native_locks:
+        return run_natively(ctx, name, argv[3 : 3 + count], argv[3 + count :])
     library = ctx.keyspace.library
     text = library.scripts.get(name) or library.scripts.get(name.lower()) or LOCK_SCRIPTS.get(name.lower())
     if text is None:

@@ -99,6 +99,7 @@ class PeerInfo:
     version: int = 0
     """As in :class:`Introduction`; 0 until the member has connected."""
     version_limit: int = 0
+    from_version_1: bool = False
 
 
 class _Framed(asyncio.Protocol):
@@ -155,6 +156,8 @@ class Links:
         """With TLS or without, likewise."""
         self.cluster_version: Callable[[], int] = lambda: V1
         """Peers that do not support it are refused."""
+        self.from_version_1 = False
+        """Passed on to peers: this cluster has had a member of the release that supports only version 1."""
         self._known = known
         self._members: dict[str, str] = {}
         self._secret = secret
@@ -506,6 +509,7 @@ class Links:
             "node": me.node_id, "boot": me.boot_id, "client": me.client_address, "http": me.http_address,
             "peer": me.peer_address, "disk": me.disk, "configuration": self.gate.standing,
             "former": me.former, "speaks": V3_FLAGS, "supports": me.version, "limit": me.version_limit,
+            "from_version_1": self.from_version_1,
         }  # fmt: skip
 
     def _check_certificate(self, writer: asyncio.StreamWriter, peer: str) -> None:
@@ -536,7 +540,7 @@ class Links:
         if verdict:
             raise NotAdmittedError(peer, verdict)
         version, limit = versions_of(hello)
-        self.info[peer] = PeerInfo(client, http, boot, address, version, limit)
+        self.info[peer] = PeerInfo(client, http, boot, address, version, limit, hello.get("from_version_1") is True)
         if version < (needed := self.cluster_version()):
             msg = f"node {peer!r} supports cluster version {version}, and this cluster is at {needed}: upgrade {peer}"
             raise HandshakeError(msg)

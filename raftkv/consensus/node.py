@@ -508,6 +508,8 @@ class RaftNode:
             peer_address=next(iter(self.links.addresses(peer)), ""),
             client_address=info.client_address,
             http_address=info.http_address,
+            version=info.version,
+            version_limit=info.version_limit,
             connected=self.links.connected(peer),
             match_index=progress.match_index if progress else 0,
             last_contact_s=-1.0 if contact is None else max(0.0, self._clock.monotonic() - contact),

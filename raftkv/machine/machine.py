@@ -92,6 +92,8 @@ class StateMachine:
         """The newest stamp applied: time as the state sees it."""
         self.cluster_version = V1
         """The highest version of any entry applied (:mod:`raftkv.versions`)."""
+        self.native_locks = False
+        """The cluster ran release 7ed8c9e (:mod:`raftkv.server.writes.lineage`)."""
         self._digest = StateDigest(self.keyspace)
         self.audit = Audit(self._digest, digest_interval)
         self._expiry = Expiry()
@@ -215,6 +217,7 @@ class StateMachine:
         gate = None if self.refusal is None and not runner.observers else runner
         context = Context(self.keyspace, 0, self.index, None, gate, entry[1], self.publish, self.refused)
         context.full = runner.full
+        context.native_locks = self.native_locks and self.cluster_version == V1
         if runner.serve is not None and keeps_house:
             runner.serve(context)  # whose key has expired
         results = [
@@ -542,10 +545,16 @@ class StateMachine:
             one.replaced()
         return staging
 
-    @staticmethod
-    def scratch() -> StateMachine:
-        """An empty machine for replaying a log: it has no listeners, takes no digests and encodes no replies."""
-        return StateMachine(digest_interval=0, answers_all=False)
+    @classmethod
+    def for_replay(cls) -> StateMachine:
+        """An empty machine that takes no digests and encodes no replies."""
+        return cls(digest_interval=0, answers_all=False)
+
+    def scratch(self) -> StateMachine:
+        """An empty machine without listeners, which reads old entries as this one does."""
+        made = StateMachine.for_replay()
+        made.native_locks = self.native_locks
+        return made
 
     def take_over(self, scratch: StateMachine) -> None:
         """Become the state of ``scratch``, which must not be used afterwards."""

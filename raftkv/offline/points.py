@@ -180,7 +180,7 @@ def of_backup(path: str, files: Files | None = None) -> Point:
 
 
 def _of_backup(backup: Backup, path: str) -> Point:
-    machine = StateMachine.scratch()
+    machine = StateMachine.for_replay()
     try:
         machine.load(backup)
     except InvariantError as error:
@@ -203,7 +203,7 @@ def of_archive(path: str, target: Target = NEWEST, files: Files | None = None, a
 
 def _start(base: BaseFile | None, cluster_id: str, path: str, files: Files) -> Point:
     if base is None:
-        return Point(path, cluster_id, 0, 0, StateMachine.scratch())
+        return Point(path, cluster_id, 0, 0, StateMachine.for_replay())
     try:
         found = of_backup(base.path, files)
     except RaftKVError as error:
@@ -310,7 +310,7 @@ def _of_node(path: str, files: Files) -> Point:
             newest = (store := SnapshotStore(directory.snapshot_path, layer)).newest()
             with Log.open(directory.log_path, files=layer) as log:
                 holding = examine(log, newest.meta if newest else None)
-                machine = StateMachine.scratch()
+                machine = StateMachine.for_replay()
                 start = Point(path, directory.identity.cluster_id, 0, 0, machine)
                 if newest is not None:
                     machine.load(store.read(newest))

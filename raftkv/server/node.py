@@ -54,6 +54,7 @@ from raftkv.server.writes import (
     ClusterVersion,
     Forwarder,
     LeaderTime,
+    Lineage,
     Partings,
     PeerCalls,
     Proposer,
@@ -187,6 +188,7 @@ class ServerNode:
         machine.publish = self.pubsub.published_here
         self._versions = self._proposer.versions = ClusterVersion(raft, machine, self.log)
         self.forwarder.forwardable = self._versions.forwardable
+        raft.on_link.append(Lineage(raft, machine, self._directory.path, self.log).on_link)
         machine.refused = self.guard.refused_in_script
         metrics.raft_events = raft.replica.core.counters
         raft.replica.on_applied = self._on_applied

@@ -67,7 +67,7 @@ def node():
     keyspace[0].set_expiry(b"a", 5)
     keyspace[3].set(b"b", b"1")
     return SimpleNamespace(
-        metrics=Metrics(), replicator=FakeReplicator(), machine=SimpleNamespace(keyspace=keyspace, alarms=Alarms(), memory=StateMachine().memory),
+        metrics=Metrics(), replicator=FakeReplicator(), machine=SimpleNamespace(keyspace=keyspace, alarms=Alarms(), cluster_version=3, memory=StateMachine().memory),
         memory=Budget(Settings(), StateMachine(), dict, 1 << 30, Random(1)), disk=DiskState(),
         clients=ClientRegistry(), archiver=None, eventual=None, clock=SimpleNamespace(monotonic=lambda: 12.5), started=2.0,
         recovery=SimpleNamespace(seconds={"log": 0.5, "snapshot": 1.5}),
@@ -253,7 +253,7 @@ def test_a_scrape_shows_replication(node):
     expected = {
         "term": 3, "commit_index": 9, "applied_index": 8, "last_index": 10, "first_index": 2, "durable_index": 10,
         "snapshot_index": 1, "pending": 4, "halted": 0, "leader_known": 1, "leader_changes_total": 2,
-        "elections_total": 3,
+        "elections_total": 3, "cluster_version": 3, "supported_version": 4,
     }  # fmt: skip
     assert {name: seen[f"raftkv_raft_{name}",] for name in expected} == expected
     assert [seen["raftkv_raft_role", role] for role in ("leader", "follower", "candidate")] == [1, 0, 0]

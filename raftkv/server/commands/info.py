@@ -24,6 +24,7 @@ from raftkv.server.commands.topology import cluster_name, leader, members
 from raftkv.server.context import Node, ServerContext, databases_of
 from raftkv.server.telemetry import CommandStatistics, human_bytes
 from raftkv.store.keyspace import Database, Keyspace
+from raftkv.versions import LATEST
 
 Fields: TypeAlias = dict[str, object]
 
@@ -317,6 +318,9 @@ def _raft(node: Node, status: ReplicationStatus) -> Fields:
         "raft_learners": status.learners,
         "raft_configuration_index": status.configuration_index,
         "raft_changing": int(status.changing),
+        "raft_cluster_version": node.machine.cluster_version,
+        "raft_supported_version": LATEST,
+        "raft_peer_versions": ",".join(f"{name}={peer.version}" for name, peer in status.peers.items()),
         "raft_connected_peers": sum(peer.connected for peer in status.peers.values()),
         "raft_repairing": status.repairing,
         "raft_halted": status.halted.replace("\r", " ").replace("\n", " "),

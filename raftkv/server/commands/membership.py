@@ -19,6 +19,7 @@ from raftkv.replicator import Add, MembershipChange, Promote, Remove, Replicatio
 from raftkv.server.clients import completed
 from raftkv.server.commands.topology import Member, members
 from raftkv.server.context import Node, ServerContext
+from raftkv.versions import LATEST
 
 _SINCE = "raftkv 0.1.0"
 PARTING_POLL_S: Final = 0.005
@@ -82,12 +83,23 @@ def raft_members(context: ServerContext, _argv: Argv) -> Reply:
         b"term": status.term,
         b"configuration_index": status.configuration_index,
         b"changing": int(status.changing),
-        b"members": [_member_fields(one, status) for one in members(context.node)],
+        b"members": [
+            _member_fields(one, status) | _versions(one, status, context.node) for one in members(context.node)
+        ],
         b"eventual_databases": list(context.node.machine.eventual),
+        b"cluster_version": context.node.machine.cluster_version,
     }
 
 
-def _member_fields(member: Member, status: ReplicationStatus) -> Reply:
+def _versions(member: Member, status: ReplicationStatus, node: Node) -> dict[bytes, Reply]:
+    """Both are 0 for a member that has not connected since this node started."""
+    if member.is_self:
+        return {b"supported_version": LATEST, b"max_cluster_version": node.settings.max_cluster_version}
+    peer = status.peers[member.node_id]
+    return {b"supported_version": peer.version, b"max_cluster_version": peer.version_limit}
+
+
+def _member_fields(member: Member, status: ReplicationStatus) -> dict[bytes, Reply]:
     said = status if member.is_self else status.peers[member.node_id]
     return {
         b"node": member.node_id.encode(),

@@ -16,6 +16,7 @@ from raftkv.server.commands.common import text
 from raftkv.server.commands.replication import acknowledged_index
 from raftkv.server.commands.topology import members
 from raftkv.server.context import ServerContext
+from raftkv.versions import LATEST
 
 _SINCE = "raftkv 0.1.0"
 
@@ -65,6 +66,8 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
         b"learners": status.learners,
         b"configuration_index": status.configuration_index,
         b"changing": int(status.changing),
+        b"cluster_version": node.machine.cluster_version,
+        b"supported_version": LATEST,
         b"client_addresses": [one.address.encode() for one in members(node) if one.address],
         b"alarms": [one.encode() for one in alarm_texts(node)],
         b"halted": status.halted.encode(),

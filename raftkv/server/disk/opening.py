@@ -21,6 +21,7 @@ from raftkv.consensus.soundness import UnsoundError, check_sound, sound_log
 from raftkv.errors import RaftKVError
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.repair import examine, refuse_alone, set_aside
+from raftkv.server.disk.logged_version import version_at
 from raftkv.server.telemetry import Metrics, Progress, TimedFiles, logs
 
 
@@ -101,6 +102,8 @@ def _open(settings: Settings, directory: DataDirectory, clock: Clock, metrics: M
         store = SnapshotStore(directory.snapshot_path, reserve=reserve)
         snapshot = store.load_newest(machine.load, progress.at)
         check_sound(log, snapshot.index if snapshot else 0, store)
+        if snapshot is not None:
+            machine.cluster_version = version_at(snapshot.meta, machine.cluster_version, log)
     except BaseException:
         log.close()
         raise

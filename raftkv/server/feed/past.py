@@ -192,7 +192,7 @@ def _begin(way: Way, first: int, aborts: Aborts) -> tuple[StateMachine, Iterator
     if way.archive:
         point = of_archive(way.archive, Target(index=max(1, first - 1)), aborts=aborts)  # entry 1 changes nothing
         return point.machine, _archived(way, Place(point.index, point.term))
-    machine = StateMachine.scratch()
+    machine = StateMachine.for_replay()
     if way.snapshot:
         load_snapshot(way.snapshot, into=machine)
     return machine, iter(())

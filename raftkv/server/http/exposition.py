@@ -21,6 +21,7 @@ from raftkv.replicator import PeerStatus, ReplicationStatus
 from raftkv.server.context import Node, databases_of
 from raftkv.server.disk import ArchiveState
 from raftkv.server.telemetry import Histogram, Metrics, internal_errors, logs
+from raftkv.versions import LATEST
 
 if TYPE_CHECKING:
     from raftkv.eventual.exchange import Exchange
@@ -159,6 +160,9 @@ def _raft() -> tuple[Metric, ...]:
         ("configuration_index", "Log entry of the newest configuration; 0: the first one.",
          lambda s: s.status.configuration_index),
         ("changing", "1 while a change of the members is not committed.", lambda s: s.status.changing),
+        ("cluster_version", "The cluster version, as far as this node has applied the log.",
+         lambda s: s.node.machine.cluster_version),
+        ("supported_version", "The highest cluster version that this node supports.", lambda _: LATEST),
         ("repairing", "1 while a node whose disk was damaged is not yet again what it was.",
          lambda s: bool(s.status.repairing)),
         ("apply_paused", "1 while this replica recovers from a failed apply or a wrong state.",
@@ -177,6 +181,8 @@ def _raft() -> tuple[Metric, ...]:
                lambda s: [((event,), count) for event, count in sorted(s.metrics.raft_events.items())], ("event",)),
         Metric("raftkv_raft_peer_connected", "gauge", "1 while there is a link to the other member.",
                _peers(lambda peer: peer.connected), ("peer",)),
+        Metric("raftkv_raft_peer_supported_version", "gauge", "The highest cluster version that the peer supports; 0: unknown.",
+               _peers(lambda peer: peer.version), ("peer",)),
         Metric("raftkv_raft_peer_match_index", "gauge", "Highest index known to be on the peer's disk; 0 unless leader.",
                _peers(lambda peer: peer.match_index), ("peer",)),
         Metric("raftkv_raft_peer_last_contact_seconds", "gauge", "Since the peer's last message; -1: none yet.",

@@ -4,6 +4,7 @@ from raftkv.server.writes.calls import CALL_MARK, EVENTUAL_MARK, PeerCalls
 from raftkv.server.writes.cluster_version import ClusterVersion
 from raftkv.server.writes.forwarding import Forwarder
 from raftkv.server.writes.leader_time import LeaderTime
+from raftkv.server.writes.lineage import Lineage
 from raftkv.server.writes.parting import PARTS_S, Partings
 from raftkv.server.writes.proposer import Governor, Preface, Proposer, digest_group, tick_group
 from raftkv.server.writes.ticking import Ticker
@@ -16,6 +17,7 @@ __all__ = [
     "Forwarder",
     "Governor",
     "LeaderTime",
+    "Lineage",
     "Partings",
     "PeerCalls",
     "Preface",

@@ -23,7 +23,7 @@ from raftkv.replicator import Applied
 from raftkv.server.clients import Ticket
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes.screening import screen
-from raftkv.versions import LATEST, V1, V4
+from raftkv.versions import LATEST, V1, V3, V4
 
 UNKNOWN: Final = 0
 """In place of the version of a member that has not connected since this process started."""
@@ -39,6 +39,15 @@ class MemberVersion(NamedTuple):
     limit: int
     """The highest cluster version that it agrees to: ``supported``, or less by its ``max_cluster_version``."""
     connected: bool
+
+    @property
+    def accepted(self) -> int:
+        """The version that the cluster may rise to as far as this member is concerned.
+
+        A member last seen with release 412f4ba counts while it is down, too: a leader of that release never raises the
+        version, and its successor must not refuse the commands that worked a moment before.
+        """
+        return self.limit if self.connected or self.supported == V3 else V1
 
 
 class ClusterVersion:
@@ -71,7 +80,7 @@ class ClusterVersion:
         return found
 
     def _agreed(self) -> int:
-        return min(one.limit if one.connected else V1 for one in self._members())
+        return min(one.accepted for one in self._members())
 
     # ------------------------------------------------------------ the leader
     @property
@@ -118,7 +127,7 @@ class ClusterVersion:
 
     def refusal(self, need: Need) -> CommandError:
         """The answer to a request that needs more than :attr:`current`."""
-        return _refusal(need, [one for one in self._members() if one.limit < need.version or not one.connected])
+        return _refusal(need, [one for one in self._members() if one.accepted < need.version])
 
     # ------------------------------------------------------------ a follower of an older leader
     def forwardable(self, leader: str, held: Held) -> Held:

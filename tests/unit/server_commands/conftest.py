@@ -157,6 +157,7 @@ class FakeMachine:
         self.alarms = Alarms()
         self.memory = Memory(Runner())
         self.eventual: tuple[int, ...] = ()
+        self.cluster_version = 3
 
     def digest(self) -> tuple[str, int]:
         return ("ab" * 16, 99)

@@ -13,6 +13,7 @@ from raftkv.server.commands.replication import followers_holding
 LEARNER = PeerStatus(
     node_id="n4", peer_address="127.0.0.1:17382", client_address="127.0.0.1:7382", http_address="", connected=True,
     match_index=80, last_contact_s=0.25, voter=False, disk="d4", promote=True, replaces="n2",
+    version=4, version_limit=3,
 )  # fmt: skip
 
 
@@ -38,6 +39,7 @@ class TestMembers:
         members = found.pop(b"members")
         assert found == {
             b"cluster": b"c1", b"leader_id": b"n1", b"term": 7, b"configuration_index": 42, b"changing": 1, b"eventual_databases": [],
+            b"cluster_version": 3,
         }  # fmt: skip
         assert [(one[b"node"], one[b"role"], one[b"voter"], one[b"lag"]) for one in members] == [
             (b"n1", b"leader", 1, 0), (b"n2", b"follower", 1, 1), (b"n3", b"follower", 1, 11), (b"n4", b"learner", 0, 21),
@@ -46,6 +48,7 @@ class TestMembers:
             b"node": b"n4", b"role": b"learner", b"voter": 0, b"peer_address": b"127.0.0.1:17382",
             b"client_address": b"127.0.0.1:7382", b"connected": 1, b"match_index": 80, b"lag": 21,
             b"last_contact_ms": 250, b"disk": b"d4", b"promote": 1, b"replaces": b"n2",
+            b"supported_version": 4, b"max_cluster_version": 3,
         }  # fmt: skip
 
     def test_a_follower_does_not_know_how_far_the_others_are(self, with_learner):

@@ -1,0 +1,47 @@
+"""Remembers that a cluster ran release 7ed8c9e, which decides what EVALSHA means in its entries of version 1.
+
+Both earlier releases log EVALSHA under version 1, byte for byte alike, and execute it differently: for the ``Lock.extend``
+of redis-py 8.2 release 7ed8c9e answers NOSCRIPT, and release 412f4ba extends the lock. The log cannot tell them apart, so
+this is the one input of apply that comes from outside it. A node learns it from a voter that supports only version 1, or
+from any peer that knows. That is in time, because a node applies nothing before it has a link to another member.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from persistence.directory import write_file
+from persistence.files import OsFiles
+from raftkv.consensus.node import RaftNode
+from raftkv.machine.machine import StateMachine
+from raftkv.server.telemetry import Logger
+from raftkv.versions import V1
+
+MARKER: Final = "from-version-1"
+"""An empty file in the data directory."""
+
+
+class Lineage:
+    """Keeps ``StateMachine.native_locks``, the marker file and the link handshake in step."""
+
+    def __init__(self, raft: RaftNode, machine: StateMachine, directory: str, log: Logger) -> None:
+        self._raft = raft
+        self._machine = machine
+        self._directory = directory
+        self._log = log
+        machine.native_locks = raft.links.from_version_1 = (Path(directory) / MARKER).exists()
+
+    def on_link(self, peer: str, up: bool) -> None:
+        """Runs before any message of a new link is handled."""
+        links, voters = self._raft.links, self._raft.replica.membership.latest.voters
+        info = links.info.get(peer)
+        if not up or info is None or links.from_version_1:
+            return
+        # A node that is joining knows no voters yet. An old learner says nothing about who wrote the log.
+        if info.from_version_1 or (info.version == V1 and (peer in voters or not voters)):
+            self._machine.native_locks = links.from_version_1 = True
+            try:
+                write_file(self._directory, MARKER, b"", OsFiles())
+            except OSError as error:
+                self._log.warning("cannot record that the cluster ran version 1", file=MARKER, error=str(error))

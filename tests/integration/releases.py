@@ -1,0 +1,79 @@
+"""Earlier releases, taken from the git history, as nodes of a test cluster."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from chaos.cluster import Cluster
+from raftkv.cli.topology import server_command
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+FIRST: Final = "7ed8c9e"
+SECOND: Final = "412f4ba"
+CURRENT: Final = "current"
+SUPPORTS: Final = {FIRST: 1, SECOND: 3}
+"""The highest cluster version of each release."""
+
+
+class Releases:
+    """Unpacks each release once. They run on this environment's dependencies, with the Python form of the fast path."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def tree(self, release: str) -> Path:
+        """The source of a release. Skips the test where the history is absent."""
+        tree = self._folder / release
+        if not tree.exists():
+            try:
+                words = ["git", "archive", release, "raftkv", "persistence", "chaos"]
+                archive = subprocess.run(words, cwd=ROOT, capture_output=True, check=True).stdout
+            except (OSError, subprocess.CalledProcessError):
+                pytest.skip(f"commit {release} is not in the git history here (a shallow clone or a source archive)")
+            tree.mkdir()
+            subprocess.run(["tar", "-x"], cwd=tree, input=archive, check=True)
+        return tree
+
+    def start(self, cluster: Cluster, place: int, release: str, *words: str) -> None:
+        """Start a node that is down, with further command line ``words``."""
+        if release == CURRENT:
+            cluster.words[place] = list(words)
+            cluster.start(place)
+            return
+        member, tree = cluster.members[place], self.tree(release)
+        member.directory.mkdir(parents=True, exist_ok=True)
+        command = server_command(member, [] if "--join" in words else cluster.founders, words)
+        with member.log.open("ab") as log:
+            cluster.processes[place] = subprocess.Popen(
+                command, cwd=tree, stdout=log, stderr=log, env=os.environ | cluster.environment(place), process_group=0
+            )
+
+    def found(self, cluster: Cluster, release: str) -> Cluster:
+        """Start all founders of a new cluster, and wait until each is registered with its disk."""
+        for place in range(len(cluster.founders)):
+            self.start(cluster, place, release)
+        cluster.wait_ready()
+
+        def registered() -> bool:
+            with cluster.connect(cluster.leader()) as connection:
+                words = connection.call("RAFT.MEMBERS")
+            members = _fields(words)[b"members"]
+            return all(_fields(one)[b"disk"] for one in members) and not _fields(words)[b"changing"]
+
+        cluster.wait_until(registered, "all members are registered")
+        return cluster
+
+    def restart(self, cluster: Cluster, place: int, release: str, *words: str) -> None:
+        """One step of a rolling upgrade or rollback."""
+        assert cluster.stop(place) == 0
+        self.start(cluster, place, release, *words)
+        cluster.wait_ready()
+
+
+def _fields(reply):
+    return reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
