@@ -563,12 +563,13 @@ class Member:
 
     def _on_digest(self, index: int, digest: int) -> None:
         if self.replica.core.is_leader:
-            group = encode_group(Group(DIGEST, 0, 0, b"", numbers=(index, digest)))
-            self.later(0.0, self.replica.propose, header(self.machine.stamp_ms) + group, _nothing)
+            self._propose_own(encode_group(Group(DIGEST, 0, 0, b"", numbers=(index, digest))))
 
     def alarm(self, words: list[bytes]) -> None:
         """Order an alarm, as the leader."""
-        group = encode_group(alarm_group(words))
+        self._propose_own(encode_group(alarm_group(words)))
+
+    def _propose_own(self, group: bytes) -> None:
         self.later(0.0, self.replica.propose, header(self.machine.stamp_ms) + group, _nothing)
 
     def hand_over(self, target: str) -> None:

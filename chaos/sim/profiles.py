@@ -73,6 +73,8 @@ class Profile:
     """Clients that change an ACL user."""
     scripts: bool = False
     """Whether clients write by scripts."""
+    mixed: bool = False
+    """Whether members allow different cluster versions (:mod:`chaos.sim.upgrades`)."""
     toil: float = 0.0
     """Share of entries that keep every node busy for up to seconds."""
     large_share: float = 0.0
@@ -123,6 +125,7 @@ _ALL: Final = (
     Profile("apply_failures", "commands that raise, exhaust memory or kill the process on some replicas or all, beside crashes", {"bad_command": 10, "kill": 2, "kill_leader": 1, "power": 1, "isolate_leader": 1, "isolate_follower": 1, "transfer": 1}, 0.5, snapshot_entries=40, think_s=0.03, duplicates=0.05, reorder=0.05, drain_s=20.0),
     Profile("documents", "JSON documents and their indexes, with crashes, snapshots and leader changes", _CRASHES | {"partition": 3, "transfer": 2}, snapshot_entries=25, retain_bytes=0, think_s=0.05, clients=3, documents=2),
     Profile("users", "concurrent ACL changes, with crashes, snapshots and leader changes", _CRASHES | {"partition": 3, "transfer": 2}, snapshot_entries=25, retain_bytes=0, think_s=0.05, clients=3, administrators=3),
+    Profile("upgrades", "members restarted with higher cluster versions, beside crashes and leaders that come and go", {"kill": 2, "kill_leader": 2, "power_all": 2, "partition": 1, "transfer": 3, "isolate_follower": 1}, 1.5, snapshot_entries=40, retain_bytes=0, mixed=True),
     Profile("rejoin", "one follower cut off for long, and back", {"isolate_follower": 1}, 3.0, steady_leader=True),
     Profile("deaf", "one follower that speaks but cannot hear", {"deaf_follower": 1}, 3.0, steady_leader=True),
     Profile("bursts", "many writers, long pipelines, links that break", {"break": 5, "half_open": 1, "partition": 1}, 0.7, think_s=0.002, clients=8, latency_s=0.004, jitter_s=0.004, value_bytes=200),

@@ -29,6 +29,7 @@ from chaos.sim.pipelines import Pipeliner
 from chaos.sim.profiles import CHUNK_BYTES, PROFILES, Profile
 from chaos.sim.scene import Scene
 from chaos.sim.scheduler import START_S
+from chaos.sim.upgrades import MixedMember, upgrade_clients
 from chaos.sim.users import Administrators
 from persistence import snapshots
 from raftkv.consensus import engine, journal, seams, snapshot_receiver, snapshot_sender
@@ -105,12 +106,16 @@ class World(Scene):
         self.clients += self.documents.clients + self.administrators.clients
         self.memory = MemoryChecks(self)
         self.clients += self.memory.clients()
+        self.clients += upgrade_clients(self)
         self.faults: Counter[str] = Counter()
         self.coverage: Counter[coverage.Cell] = Counter()
         self.fault_number = 0
         self.done: dict[int, float] = {}
         self._storm_began = 0.0
         self.recovery_s = 0.0
+
+    def make_member(self, node_id: str) -> Member:
+        return MixedMember(self, node_id, self.ids) if self.profile.mixed else super().make_member(node_id)
 
     def power_cut(self, member: Member) -> None:
         self.coverage.update(("power_at_operation", *one) for one in coverage.observe(self)[member.id])

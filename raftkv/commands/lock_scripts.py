@@ -54,6 +54,11 @@ def runs_in_version_1(argv: Argv) -> bool:
     return all(ttl.isdigit() and ttl[:1] != b"0" and len(ttl) <= _TTL_DIGITS_MAX for ttl in argv[5:6])
 
 
+def is_built_in(name: bytes) -> bool:
+    """Whether release 7ed8c9e knew the script with this digest."""
+    return name.lower() in _VERSION_1_ARGUMENTS
+
+
 def run_natively(ctx: Context, name: bytes, keys: list[bytes], args: list[bytes]) -> int:
     """EVALSHA as release 7ed8c9e executed it. Raises CommandError."""
     name = name.lower()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.commands.json_versions import note_script
-from raftkv.commands.lock_scripts import LOCK_SCRIPTS, run_natively
+from raftkv.commands.lock_scripts import LOCK_SCRIPTS, is_built_in, run_natively
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.script_runs import Script, digest_of, keys_of_script, number_of_keys, runs_of
 from raftkv.errors import CommandError
@@ -121,6 +121,8 @@ def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
 def script_load(ctx: Context, argv: Argv) -> Reply:
     library = ctx.keyspace.library
     name = digest_of(argv[2])
+    if ctx.native_locks and not is_built_in(name):
+        raise CommandError("scripting is not supported yet: only the scripts of redis-py's Lock are known")
     if ctx.version > 1:
         runs_of(library).script(argv[2])
         library.load(name, argv[2])
@@ -133,6 +135,8 @@ def script_load(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N)", summary="Of each SHA-1 whether EVALSHA knows it: 1 or 0.",
 )  # fmt: skip
 def script_exists(ctx: Context, argv: Argv) -> Reply:
+    if ctx.native_locks:
+        return [int(is_built_in(name)) for name in argv[2:]]
     return [int(name.lower() in ctx.keyspace.library.scripts) for name in argv[2:]]
 
 

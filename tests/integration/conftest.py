@@ -20,6 +20,7 @@ from chaos.cluster import Cluster, wait_until
 from chaos.load import Load
 from chaos.power import Power, build
 from tests.forks import FORKS
+from tests.integration.releases import Releases
 from tests.ports import free_layout
 
 # ------------------------------------------------------------------------ fixtures
@@ -87,6 +88,12 @@ def end(cluster: Cluster) -> None:
 def cluster(make_cluster: Callable[..., Cluster]) -> Cluster:
     """Three nodes of this test's own."""
     return make_cluster()
+
+
+@pytest.fixture(scope="session")
+def releases(tmp_path_factory: pytest.TempPathFactory) -> Releases:
+    """Earlier releases, from the git history."""
+    return Releases(tmp_path_factory.mktemp("releases"))
 
 
 @pytest.fixture

@@ -3,26 +3,26 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 
 import pytest
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from raftkv.client import RaftKV
+from raftkv.errors import RaftKVError
 from raftkv.versions import LATEST
 from tests.forks import FORKS
 from tests.integration.judging import judge
-from tests.integration.releases import CURRENT, FIRST, SECOND, SUPPORTS, Releases
+from tests.integration.releases import CURRENT, FIRST, SECOND, SUPPORTS
+from tests.integration.web import serving
 
 EXTEND = "a4e8783852e6b949f9ef3a97212805108459a890"
 EXTEND_OF_REDIS_PY_8_2 = "f335028e570b0f7f958d558097d9857b8dd9b09b"
 HOUR_MS = 3_600_000
 BOTH = pytest.mark.parametrize("release", [FIRST, SECOND])
-
-
-@pytest.fixture(scope="session")
-def releases(tmp_path_factory):
-    return Releases(tmp_path_factory.mktemp("releases"))
 
 
 @pytest.fixture
@@ -274,3 +274,50 @@ def test_a_rollback_after_the_version_has_risen_harms_no_other_member(make_clust
     assert client(cluster, 0).incr("k") == 2
     releases.restart(cluster, 2, CURRENT)
     cluster.wait_converged()
+
+
+def test_http_requests_and_sessions_go_on_after_a_refusal(tmp_path):
+    with serving(tmp_path, 1, max_cluster_version=1) as (cluster, [web]), RaftKV(cluster.addresses) as own:
+        for answer in (web("POST /json/d", {"value": 1}), web("POST /kv/k", {"value": "v"}, idempotency_key="once")):
+            assert answer.problem["definite"] is True
+            assert "needs cluster version 3; n1 has max_cluster_version 1" in answer.problem["detail"]
+        assert web("POST /kv/k", {"value": "v"}).ok
+        assert own.execute("INCR", "n") == 1
+        with pytest.raises(RaftKVError, match="SETBIT needs cluster version 2"):
+            own.execute("SETBIT", "bits", 1, 1)
+        assert own.execute("INCR", "n") == 2
+
+
+@pytest.mark.soak
+@BOTH
+def test_the_former_release_restores_a_backup_of_a_held_cluster(make_cluster, releases, client, tmp_path, release):
+    held, former = make_cluster(1, max_cluster_version=SUPPORTS[release]), make_cluster(1, start=False)
+    client(held, 0).set("k", "v")
+    assert FORKS.run("backup", "--output", str(tmp_path / "backup"), "-p", str(held.ports[0])).returncode == 0
+    former.members[0].directory.mkdir(parents=True, exist_ok=True)
+    words = ["restore", tmp_path / "backup", "--data", former.members[0].data, "--id", "n1", "--json"]
+    tree = releases.tree(release)
+    made = subprocess.run([sys.executable, "-m", "raftkv", *words], cwd=tree, capture_output=True, check=True)
+    releases.start(former, 0, release, "--cluster-id", json.loads(made.stdout)["cluster_id"])
+    former.wait_ready()
+    assert client(former, 0).get("k") == b"v"
+
+
+@pytest.mark.soak
+def test_restore_and_recover_keep_the_version(make_cluster, tmp_path):
+    """Both new clusters are capped at 1, so that only their data can give them a higher version."""
+    cluster, restored = make_cluster(1), make_cluster(1, start=False)
+    wait_for_version(cluster, LATEST)
+    assert FORKS.run("backup", "--output", str(tmp_path / "backup"), "-p", str(cluster.ports[0])).returncode == 0
+    cluster.stop(0)
+    restored.members[0].directory.mkdir(parents=True, exist_ok=True)
+    for one, words in (
+        (restored, ("restore", str(tmp_path / "backup"), "--id", "n1")),
+        (cluster, ("recover", "--force-new-cluster", "--yes-i-accept-data-loss")),
+    ):
+        made = FORKS.run(*words, "--data", str(one.members[0].data), "--json")
+        assert made.returncode == 0, made.stderr
+        one.words[0] = ["--cluster-id", json.loads(made.stdout)["cluster_id"], "--max-cluster-version", "1"]
+        one.start(0)
+        one.wait_ready()
+        assert version(one, 0) == LATEST

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from persistence.snapshots import SnapshotMeta
 from persistence.wal import Log
-from raftkv.consensus.engine import REGULAR
+from raftkv.consensus.journal import REGULAR
 from raftkv.versions import V3
 
 

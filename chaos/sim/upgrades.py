@@ -1,0 +1,193 @@
+"""Mixed versions: members start with ``max_cluster_version`` 1 and are restarted with higher ones, one at a time.
+
+Writes go through the production proposer, which chooses each entry's version and refuses what needs more. Checked:
+
+* no member applies an entry above its own limit, and versions in the log never go down;
+* a command is never refused for its version once an entry of that version was applied anywhere, whoever leads;
+* the cluster reaches the latest version once every member allows it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, Final, cast
+
+from chaos.sim.checks import Violation
+from chaos.sim.clients import resp
+from chaos.sim.expiring import Asking
+from chaos.sim.member import Member, Surroundings
+from chaos.sim.network import Station
+from chaos.sim.node import Done
+from chaos.sim.scene import Scene
+from raftkv.consensus.links import PeerInfo
+from raftkv.errors import CommandError, NoLeaderError, RaftKVError
+from raftkv.machine.answers import Apart
+from raftkv.machine.batch import PLAIN, Group, commands_in, encode_group, groups, header
+from raftkv.replicator import Applied
+from raftkv.server.clients import GroupTicket, Ticket
+from raftkv.server.writes import ClusterVersion, Proposer, tick_group
+from raftkv.versions import LATEST, V1, V2, V3
+
+COMMANDS: Final = {V2: (b"SETBIT", b"bits", b"7", b"1"), V3: (b"JSON.SET", b"document", b"$", b"1")}
+"""One for each version that has commands of its own."""
+UPGRADE_GAP_S: Final = 0.7
+BYTES_MAX: Final = 1 << 30
+
+
+class MixedMember(Member):
+    """A member with a ``max_cluster_version``, which takes effect at its next start."""
+
+    def __init__(self, world: Surroundings, node_id: str, peers: list[str]) -> None:
+        super().__init__(world, node_id, peers)
+        self.limit = self.next_limit = V1
+        self.versions: ClusterVersion
+        self._proposer: Proposer
+        self._info: dict[str, PeerInfo] = {}
+
+    def _boot(self) -> None:
+        self.limit, self._info = self.next_limit, {}
+        super()._boot()
+        # Stands in for the node's transport, logger, metrics and accounting.
+        node: Any = _Node(self, self._info)
+        self.versions = ClusterVersion(node, self.machine, node)
+        self._proposer = Proposer(
+            node,
+            self.machine,
+            self.serving.time,
+            node,
+            partial(self.later, 0.0),
+            entry_bytes_max=BYTES_MAX,
+            pending_bytes_max=BYTES_MAX,
+            refused=_not_leading,
+            account=node,
+        )
+        self._proposer.versions = self.versions
+        self.replica.on_applied = self._check_entry
+
+    def _check_entry(self, _seconds: float) -> None:
+        machine = self.machine
+        version = self.log.entries(machine.index, 1)[0][0][1]
+        if version > self.limit:
+            raise Violation("version too high", f"{self.id} allows {self.limit}; entry {machine.index} has {version}")
+        if version < machine.cluster_version:
+            raise Violation("version lost", f"entry {machine.index} has {version}, after {machine.cluster_version}")
+
+    def meet(self, other: Station) -> str:
+        self._info[other.id] = PeerInfo(version=LATEST, version_limit=cast("MixedMember", other).limit)
+        return super().meet(other)
+
+    def keep_time(self) -> None:
+        super().keep_time()
+        self.versions.step(partial(self._submit, tick_group()))
+
+    def propose(self, group: bytes, done: Done) -> None:
+        (decoded,) = groups(header(0) + group)
+        self.call(self._submit, decoded, self._remember(done))
+
+    def _propose_own(self, group: bytes) -> None:
+        self.propose(group, lambda _result, _error: None)
+
+    def _submit(self, group: Group, done: Applied) -> None:
+        def answered(result: Any, error: RaftKVError | None) -> None:
+            done(result[0] if type(result) is Apart else result, error)
+
+        if self.replica.core.is_leader:
+            self._proposer.add(GroupTicket(group, commands_in(group), 2, answered))
+        else:
+            done(None, NoLeaderError("this node does not lead"))
+
+
+class _Node:
+    """What :class:`ClusterVersion` and :class:`Proposer` need of a server."""
+
+    def __init__(self, member: MixedMember, info: dict[str, PeerInfo]) -> None:
+        self._member = member
+        self.me = SimpleNamespace(node_id=member.id, version=LATEST, version_limit=member.limit)
+        self.links = SimpleNamespace(info=info, linked=self._linked, drop_older=_ignore)
+        self.replica = member.replica
+        self.propose = member.replica.propose
+        self.read_barrier = member.read_barrier
+        self.monotonic = member.monotonic
+        self.info = self.observe_batch = self.tickets = _ignore
+
+    @property
+    def is_leader(self) -> bool:
+        return self.replica.core.is_leader
+
+    def _linked(self, peer: str) -> bool:
+        links, me = self._member.world.network.links, self._member.id
+        return links[me, peer].up or links[peer, me].up
+
+
+def _ignore(*_args: object, **_fields: object) -> None:
+    return None
+
+
+def _not_leading(tickets: list[Ticket]) -> None:
+    for ticket in tickets:
+        ticket.fail(NoLeaderError("this node does not lead"))
+
+
+class Upgrader(Asking):
+    """The operator. It keeps the run from ending until the cluster is at the latest version."""
+
+    def next(self) -> None:
+        world = self.world
+        members = [cast("MixedMember", world.members[one]) for one in world.ids]
+        self.busy = any(one.machine.cluster_version < LATEST for one in members)
+        behind = [one for one in members if one.next_limit < LATEST]
+        if behind:
+            member = min(behind, key=lambda one: (one.next_limit, self.rng.random()))
+            member.next_limit = self.rng.randint(member.next_limit + 1, LATEST) if world.storming else LATEST
+            world.note("upgrade", member.id, f"max_cluster_version {member.next_limit}")
+            world.plan_crash(member, 0.0)
+        if self.busy:
+            world.scheduler.after(UPGRADE_GAP_S * (0.5 + self.rng.random()), self.next)
+
+    def start(self) -> None:
+        self.busy = True
+        self._when(lambda: self.world.storming or self.world.healed_s < self.world.scheduler.now)
+
+    def _when(self, ready: Callable[[], bool]) -> None:
+        if ready():
+            self.next()
+        else:
+            self.world.scheduler.after(UPGRADE_GAP_S, self._when, ready)
+
+
+class EarlyAdopter(Asking):
+    """Sends commands of versions that the cluster may not have reached."""
+
+    def __init__(self, world: Scene, name: str) -> None:
+        super().__init__(world, name)
+        self._reached = V1
+
+    def next(self) -> None:
+        members = [self.world.members[one] for one in self.world.ids]
+        self._reached = max([self._reached, *(one.machine.cluster_version for one in members if one.up)])
+        leader = self.world.leader()
+        if leader is None:
+            self.pause(0.01)
+            return
+        version = self.rng.choice(sorted(COMMANDS))
+        group = encode_group(Group(PLAIN, 0, 1, resp(*COMMANDS[version])))
+        leader.propose(group, partial(self._answered, leader, leader.replica.core.term, version, self._reached))
+        self.pause(0.03)
+
+    def _answered(
+        self, leader: Member, term: int, version: int, reached: int, _result: object, error: RaftKVError | None
+    ) -> None:
+        if isinstance(error, CommandError):
+            self.world.guards["refused_for_version"] += 1
+            # A deposed leader that does not know it yet may refuse: nothing is done then, either.
+            if version <= reached and term == max(self.world.checks.leaders):
+                raise Violation("version forgotten", f"{leader.id} at version {reached}: {error.message}")
+        elif error is None and version > min(cast("MixedMember", one).limit for one in leader.others.values()):
+            raise Violation("version too high", f"{leader.id} ran a command of version {version}")
+
+
+def upgrade_clients(world: Scene) -> list[Asking]:
+    """None unless the profile has mixed versions."""
+    return [Upgrader(world, "upgrader"), EarlyAdopter(world, "early adopter")] if world.profile.mixed else []
