@@ -62,6 +62,8 @@ class Cluster:
         self.password = str(settings.get("requirepass", ""))
         self.processes: list[subprocess.Popen[bytes] | None] = [None] * len(self.members)
         self.paused: set[int] = set()
+        self.may_diverge = False
+        """A replica was made to diverge. Otherwise :meth:`wait_converged` fails for one, also after its repair."""
 
     # ------------------------------------------------------------------ addresses
     @property
@@ -257,6 +259,9 @@ class Cluster:
         states = wait_until(same, "all nodes applied the same entries", within_s)
         digests = {one["digest"] for one in states}
         assert len(digests) == 1, f"the replicas differ: {states}"
+        for place, member in enumerate(self.members):
+            diverged = not self.may_diverge and member.log.exists() and b" diverged" in member.log.read_bytes()
+            assert not diverged, f"the replicas differed, by the log of node {place}:\n{self.log(place)}"
         return digests.pop()
 
     def log(self, place: int, lines: int = LOG_LINES_SHOWN) -> str:

@@ -12,6 +12,10 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+BAD_VALUES_MAX: Final = 100
+"""At most this many bad values are reported at once."""
+BAD_KEY_BYTES_MAX: Final = 1024
+
 
 class RaftKVError(Exception):
     """Base of all errors raised on purpose by raftkv.
@@ -130,6 +134,34 @@ class InternalError(RaftKVError):
 
 class ConfigError(RaftKVError):
     """A setting is unknown or has a value outside what is allowed; names setting, source and remedy."""
+
+
+class BadValue(NamedTuple):
+    """A key whose value a bug has left in a form that cannot be digested or written to a snapshot."""
+
+    database: int
+    key: bytes
+    is_cut: bool
+    """``key`` is only the beginning of the name."""
+    error: str
+    """The type of the exception. Its message may show data."""
+
+    @classmethod
+    def of(cls, database: int, key: bytes, error: Exception) -> BadValue:
+        """The report for a key whose value raised ``error``."""
+        kind = f"{type(error).__module__}.{type(error).__name__}".removeprefix("builtins.")
+        return cls(database, key[:BAD_KEY_BYTES_MAX], len(key) > BAD_KEY_BYTES_MAX, kind)
+
+    def __str__(self) -> str:
+        return f"key {repr(self.key)[1:]}{'...' * self.is_cut} in database {self.database} ({self.error})"
+
+
+class BadValuesError(RaftKVError):
+    """A snapshot cannot be written until these keys are deleted."""
+
+    def __init__(self, values: list[BadValue]) -> None:
+        self.values = values
+        super().__init__(f"values cannot be serialized; delete {', '.join(map(str, values))}")
 
 
 class InvariantError(RaftKVError):

@@ -12,13 +12,14 @@ from chaos.matrix.directories import AsideLife, DirectoryLife, MoveLife
 from chaos.matrix.eventual import EventualLife
 from chaos.matrix.groups import AloneLife, FollowerLife
 from chaos.matrix.logs import FullDiskLife, LogLife
-from chaos.matrix.stores import StoreLife
+from chaos.matrix.stores import ReplacingLife, StoreLife
 
 SCENARIOS: Final[Mapping[str, Callable[[], Scenario]]] = MappingProxyType(
     {
         "log": LogLife,
         "full disk": FullDiskLife,
         "snapshots": StoreLife,
+        "state repair": ReplacingLife,
         "eventual": EventualLife,
         "archive": ArchiveLife,
         "directory": DirectoryLife,

@@ -1,4 +1,4 @@
-"""Snapshots by themselves: written, received, published, pruned."""
+"""Snapshots by themselves: written, received, published, pruned, replaced."""
 
 from __future__ import annotations
 
@@ -10,8 +10,16 @@ from chaos.disk import Disk
 from chaos.matrix.cells import Judgement, LostError
 from chaos.matrix.faults import CellDisk
 from persistence.errors import CorruptSnapshotError
-from persistence.snapshot_file import CHUNK_BYTES, PART_PREFIX, PART_SUFFIX, SUFFIX, SnapshotInfo, SnapshotMeta
-from persistence.snapshots import SnapshotStore
+from persistence.snapshot_file import (
+    CHUNK_BYTES,
+    PART_PREFIX,
+    PART_SUFFIX,
+    SUFFIX,
+    SnapshotInfo,
+    SnapshotMeta,
+    snapshot_name,
+)
+from persistence.snapshots import REPLACED_MAX, SnapshotStore
 
 DIRECTORY: Final = "data/snapshots"
 PIECE_BYTES: Final = 100_000
@@ -116,3 +124,55 @@ class StoreLife:
         if b"".join(store.read(info)) != content(info.index):
             raise LostError(f"the snapshot at {info.index} has another content than was written")
         return info.index
+
+
+class ReplacingLife:
+    """A state repair replaces more snapshots than are kept, one of them by a file of the same name."""
+
+    OLD: Final = range(10, 11 + REPLACED_MAX)
+
+    def __init__(self) -> None:
+        self.replaced = False
+
+    def prepare(self, disk: CellDisk) -> None:
+        store = SnapshotStore(DIRECTORY, disk, keep=len(self.OLD))
+        for index in self.OLD:
+            self._write(store, index, b"wrong")
+
+    @staticmethod
+    def _write(store: SnapshotStore, index: int, state: bytes) -> SnapshotInfo:
+        writer = store.begin(SnapshotMeta(index, 1), LEVEL)
+        writer.write(state)
+        return writer.commit()
+
+    def live(self, disk: CellDisk) -> None:
+        theirs = SnapshotStore("source", Disk())
+        info = self._write(theirs, self.OLD[-1], b"right")
+        incoming = SnapshotStore(DIRECTORY, disk).receive(info.name, info.size_bytes, info.seal)
+        incoming.write(0, theirs.raw(info, 0, info.size_bytes))
+        while incoming.advance(len, CHUNK_BYTES):
+            pass
+        incoming.sync()
+        incoming.publish(replacing=True)
+        self.replaced = True
+
+    def open(self, disk: CellDisk) -> None:
+        SnapshotStore(DIRECTORY, disk).newest()
+
+    def judge(self, disk: CellDisk, *, damaged: bool) -> Judgement:
+        store = SnapshotStore(DIRECTORY, disk)
+        info = store.newest()
+        if damaged and store.damaged:
+            return "refused"
+        if info is None or info.index != self.OLD[-1]:
+            raise LostError(f"no snapshot at {self.OLD[-1]} is left")
+        if b"".join(store.read(info)) != b"right":
+            if self.replaced:
+                raise LostError("the snapshot that was replaced is back")
+            return "survived"
+        names = [snapshot_name(index, 1) for index in self.OLD]
+        if set(names[:-1]) & set(disk.listdir(DIRECTORY)):
+            raise LostError("a snapshot of the wrong state can still serve as a fallback")
+        if not set(names[1:]) <= set(disk.listdir(store.replaced_path)):
+            raise LostError("a snapshot that was replaced was not kept")
+        return "survived"

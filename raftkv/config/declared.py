@@ -323,7 +323,9 @@ class Declared:
         "Keep the cluster version from rising above this, so that a downgrade stays possible. It never lowers the version.",
     )
     digest_interval: int = _setting(
-        4_096, Integer(1, INT31_MAX), "Compare the states of the replicas every so many log entries."
+        4_096,
+        Integer(1, INT31_MAX),
+        "Compare the states of the replicas every so many log entries, as far as 0.5% of a core allows; at least every ten minutes.",
     )
 
     databases: dict[str, int] = _setting(

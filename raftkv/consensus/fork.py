@@ -1,17 +1,48 @@
-"""Writes snapshots in a forked child (:mod:`raftkv.forked`), one at a time."""
+"""Work on the whole state in a forked child (:mod:`raftkv.forked`): snapshots and digests, each one at a time."""
 
 from __future__ import annotations
 
+import mmap
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any, Final, Generic, Protocol, TypeVar
+
+import msgspec
 
 from raftkv import forked
+from raftkv.errors import BadValue, BadValuesError
+
+MAILBOX_BYTES: Final = 256 * 1024
+"""Holds the longest list of bad values."""
+_LENGTH_BYTES: Final = 4
+
+T = TypeVar("T")
 
 
 class _File(Protocol):
     def write(self, chunk: bytes) -> None: ...
     def commit(self) -> Any: ...
+
+
+class _Mailbox(Generic[T]):
+    """Memory shared with a child, which leaves one value in it. Unlike a pipe it never blocks the child."""
+
+    def __init__(self, kind: type[T]) -> None:
+        self._kind = kind
+        self._memory = mmap.mmap(-1, MAILBOX_BYTES)
+
+    def put(self, value: T) -> None:
+        data = msgspec.msgpack.encode(value)
+        self._memory[_LENGTH_BYTES : _LENGTH_BYTES + len(data)] = data
+        self._memory[:_LENGTH_BYTES] = len(data).to_bytes(_LENGTH_BYTES)  # last: the child may be killed
+
+    def take(self) -> T | None:
+        """What the child, which has ended, left."""
+        length = int.from_bytes(self._memory[:_LENGTH_BYTES])
+        self._memory[:_LENGTH_BYTES] = bytes(_LENGTH_BYTES)
+        data = self._memory[_LENGTH_BYTES : _LENGTH_BYTES + length]
+        return msgspec.msgpack.decode(data, type=self._kind) if data else None
 
 
 class ForkedWriter:
@@ -32,8 +63,9 @@ class ForkedWriter:
         self._child = 0
         self._refused: OSError | None = None
         self._writing = (0, 0, b"")
-        self.failure: OSError | None = None
-        """Why the last one failed, when the system refused it."""
+        self._mailbox = _Mailbox(list[BadValue])
+        self.failure: OSError | BadValuesError | None = None
+        """Why the last one failed, when the system refused it or values could not be written."""
 
     @property
     def running(self) -> bool:
@@ -49,8 +81,12 @@ class ForkedWriter:
 
         def write() -> None:
             file = self._begin(index, term, extra)
-            for chunk in chunks():
-                file.write(chunk)
+            try:
+                for chunk in chunks():
+                    file.write(chunk)
+            except BadValuesError as error:
+                self._mailbox.put(error.values)
+                return
             file.commit()
 
         try:
@@ -73,8 +109,9 @@ class ForkedWriter:
             return None
         self._child = 0
         written, self._writing = self._writing, (0, 0, b"")
-        if status != 0:
-            self.failure = forked.failure(status)
+        bad = self._mailbox.take()
+        if status != 0 or bad:
+            self.failure = BadValuesError(bad) if bad else forked.failure(status)
             with suppress(OSError):  # the next one writes over it, and a start deletes it
                 self._discard(*written)
             return False
@@ -85,3 +122,50 @@ class ForkedWriter:
             return False
         self.failure = None
         return True
+
+
+class ForkedDigester:
+    """Implements :class:`raftkv.consensus.verification.Digester`."""
+
+    def __init__(
+        self,
+        compute: Callable[[], tuple[int, list[BadValue]]],
+        on_bad_values: Callable[[list[BadValue]], None],
+        on_failure: Callable[[str], None],
+    ) -> None:
+        """``compute`` runs in the child. ``on_bad_values`` is called after every digest, also with none."""
+        self._compute = compute
+        self._on_bad_values = on_bad_values
+        self._on_failure = on_failure
+        self._mailbox = _Mailbox(tuple[int, list[BadValue], float])
+        self._child = 0
+        self._fork_s = self.cpu_s = 0.0
+
+    @property
+    def running(self) -> bool:
+        """A child is at work, or has finished and was not polled yet."""
+        return self._child != 0
+
+    def start(self) -> None:
+        """Fork. If the machine cannot, this digest has failed."""
+        began = time.thread_time()
+        try:
+            self._child = forked.start("digest", lambda: self._mailbox.put((*self._compute(), time.process_time())))
+        except OSError as error:
+            self._on_failure(f"no process can be started for it: {error.strerror}")
+        self._fork_s = time.thread_time() - began
+
+    def poll(self) -> int | None:
+        """The digest, once, when the child has ended with one."""
+        status = forked.ended(self._child)
+        if status is None:
+            return None
+        self._child = 0
+        result = self._mailbox.take()
+        if result is None:
+            self._on_failure(f"the process that computed it ended with status {status}")
+            return None
+        digest, bad, child_s = result
+        self.cpu_s = self._fork_s + child_s
+        self._on_bad_values(bad)
+        return digest

@@ -224,6 +224,27 @@ class ApplyStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class DigestRequest:
+    """Leader to all: digest your state after entry ``index`` (:mod:`raftkv.consensus.verification`)."""
+
+    term: int
+    round: int
+    index: int
+
+
+@dataclass(frozen=True, slots=True)
+class DigestReport:
+    """Any member to all: its answer to the :class:`DigestRequest` with these fields."""
+
+    term: int
+    round: int
+    index: int
+    digest: int
+    copied: bool
+    """Its state is an unconfirmed copy of a leader's snapshot, and so no evidence that this leader is right."""
+
+
+@dataclass(frozen=True, slots=True)
 class Application:
     """Bytes of a layer above (forwarded commands and their replies)."""
 
@@ -236,7 +257,7 @@ class Application:
 Message: TypeAlias = (
     AppendEntries | Heartbeat | AppendReply | RequestVote | Vote | PreVote | PreVoteGranted | TermNotice | TimeoutNow
     | ReadProbe | ReadProbeAck | ReadIndexRequest | ReadIndexReply | SnapshotChunk | SnapshotAck | Application
-    | RepairRequest | RepairReply | ApplyStatus
+    | RepairRequest | RepairReply | DigestRequest | DigestReport | ApplyStatus
 )  # fmt: skip
 
 _LENGTH: Final = struct.Struct("!I")
@@ -271,7 +292,9 @@ _FIXED: Final[dict[int, tuple[Callable[..., Message], struct.Struct, tuple[str, 
     ),
     23: (RepairRequest, struct.Struct("!Q"), ("index",)),
     24: (RepairReply, struct.Struct("!?"), ("accepted",)),
-    40: (
+    25: (DigestRequest, struct.Struct("!QQQ"), ("term", "round", "index")),
+    26: (DigestReport, struct.Struct("!QQQQ?"), ("term", "round", "index", "digest", "copied")),
+    27: (
         ApplyStatus,
         struct.Struct("!Q??QIii?"),
         ("applied", "paused", "valid", "failed_entry", "aborts", "group", "command", "applied_before"),

@@ -38,6 +38,8 @@ from raftkv.consensus.messages import (
     AppendEntries,
     AppendReply,
     ApplyStatus,
+    DigestReport,
+    DigestRequest,
     Heartbeat,
     Message,
     PreVote,
@@ -66,6 +68,7 @@ from raftkv.consensus.snapshots import Snapshots, Store, Writer, begins_late
 from raftkv.consensus.stall import StallGuard
 from raftkv.consensus.state_repair import StateRepair
 from raftkv.consensus.syncing import Syncing
+from raftkv.consensus.verification import DigestVerifier
 from raftkv.errors import RaftKVError
 
 Applied = Callable[[object, RaftKVError | None], None]
@@ -152,6 +155,7 @@ class Replica:
         self.syncing = Syncing(core, self.reads)
         self.snapshots = Snapshots(core, self.replication, self.membership, store, writer, machine, loaded, aside)
         self.state_repair = StateRepair(core, self.snapshots)
+        self.verifier = DigestVerifier(core, self.snapshots, self.state_repair)
         self.retention = Retention(core, compaction, self.snapshots, self.replication)
         self.transfer = Transfer(core, self.replication, self.reads.lease)
         self.stall = StallGuard(core, self.replication, self.transfer)
@@ -195,6 +199,7 @@ class Replica:
         journal.on_truncated = self._on_truncated
         journal.committed = lambda: core.committed
         journal.first_kept = self.retention.first_kept
+        self.state_repair.on_repaired.append(self._fail_covered)
         membership.propose = self.propose
         membership.hand_over = lambda: self.transfer.start("", _forget)
         membership.on_voters = self.reads.voters_changed
@@ -228,6 +233,8 @@ class Replica:
             ApplyStatus: self.apply_recovery.on_status,
             RepairRequest: self.state_repair.on_request,
             RepairReply: self.state_repair.on_reply,
+            DigestRequest: self.verifier.on_request,
+            DigestReport: self.verifier.on_report,
         }
 
     # ------------------------------------------------------------ in
@@ -331,6 +338,7 @@ class Replica:
         self.stall.tick()
         self.transfer.tick()
         self.apply_recovery.tick()
+        self.verifier.tick()
         self.state_repair.tick()
         self.snapshots.sender.send()
         self.snapshots.receiver.tick()
@@ -439,6 +447,8 @@ class Replica:
                 self.apply_recovery.apply_abort(index, entry)
         except ApplyPausedError:
             return False
+        if index == self.verifier.due_index:
+            self.verifier.take_digest()
         pending = self._pending
         term = (self.core.log.term_at(index) or 0) if pending else 0
         # Terms never decrease along the log, so no proposal of an earlier term can be committed after this entry.
@@ -451,6 +461,10 @@ class Replica:
             else:
                 self._fail(one, Cause.COVERED)
         return True
+
+    def _fail_covered(self, _source: str, index: int) -> None:
+        while self._pending and self._pending[0].index <= index:
+            self._fail(self._pending.popleft(), Cause.COVERED)
 
     def _expire_pending(self) -> None:
         now = self.core.monotonic()

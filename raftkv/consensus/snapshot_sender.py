@@ -90,6 +90,8 @@ class SnapshotSender:
         self._open = open_file
         self._write_another = write_another
         self._sending: dict[str, _Sending] = {}
+        self.withholds = False
+        """This node's state is known to be wrong: followers wait rather than get a copy of it."""
 
     @property
     def peers(self) -> tuple[str, ...]:
@@ -105,7 +107,7 @@ class SnapshotSender:
     def send(self) -> None:
         """Give each follower that needs a snapshot the next chunks."""
         needed: tuple[str, ...] = ()
-        if self._core.is_leader:
+        if self._core.is_leader and not self.withholds:
             needed = tuple(peer for peer, one in self._replication.progress.items() if one.needs_snapshot)
         for peer, sending in list(self._sending.items()):
             if not sending.repairs:

@@ -37,6 +37,7 @@ from raftkv.consensus.snapshot_receiver import (
     follow,
 )
 from raftkv.consensus.snapshot_sender import Info, Meta, SnapshotSender
+from raftkv.errors import BadValuesError
 from raftkv.replicator import OpenSnapshot, SnapshotFile
 
 NO_OP: Final = b"\x01"
@@ -63,8 +64,8 @@ class Writer(Protocol):
     @property
     def running(self) -> bool: ...
     @property
-    def failure(self) -> OSError | None:
-        """Why the last one failed, when the system refused it."""
+    def failure(self) -> OSError | BadValuesError | None:
+        """Why the last one failed, when the system refused it or values could not be written."""
         ...
 
 
@@ -107,6 +108,8 @@ class Snapshots:
         self.newest = store.newest()
         self.previous_index = 0
         """Last entry that the snapshot before the newest covers, as far as known: it may have to serve in its place."""
+        self.is_unconfirmed_copy = False
+        """The state came from a leader's snapshot, and no comparison of digests has confirmed it since."""
         self.on_written: Callable[[int, bool], None] | None = None
         self.sender = SnapshotSender(core, replication, lambda: self.newest, store.open, self._write_another)
         self.receiver = SnapshotReceiver(core, store.receive, state.stage, self._install, aside)
@@ -137,8 +140,8 @@ class Snapshots:
         return self._pause_s > 0
 
     @property
-    def error(self) -> OSError | None:
-        """With what the system refused the last one that could not be written."""
+    def error(self) -> OSError | BadValuesError | None:
+        """Why the last one could not be written, where that is known."""
         return self._writer.failure
 
     @property
@@ -147,6 +150,8 @@ class Snapshots:
         if self._core.state_invalid:
             return self._core.apply_paused
         error = self.error
+        if isinstance(error, BadValuesError):
+            return error.message
         return error.strerror or str(error) if error is not None else "the process that wrote it ended"
 
     def open_newest(self) -> OpenSnapshot | None:
@@ -259,6 +264,7 @@ class Snapshots:
     def adopt_repair(self, info: Info, staged: Staged) -> None:
         """Go over to another member's snapshot, which is not behind what was applied here. The log stays as it is."""
         self._state.adopt(staged)
+        self.is_unconfirmed_copy = False
         self.newest, self.previous_index = info, info.meta.index  # no older snapshot is left to fall back on
         configuration, _ = unwrap(info.meta.extra)
         if configuration is not None and configuration.index > self._membership.for_snapshot.index:
@@ -282,7 +288,7 @@ class Snapshots:
     def _install(self, peer: str, term: int, info: Info, staged: Staged) -> None:
         """Go over to the complete snapshot ``info`` of the leader, whose content is ``staged``."""
         core, index = self._core, info.meta.index
-        self._staged = staged
+        self._staged, self.is_unconfirmed_copy = staged, True
         try:
             core.deliver(peer, {**follow(term, index), "serialized": info})
         finally:

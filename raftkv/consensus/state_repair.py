@@ -70,13 +70,13 @@ class StateRepair:
             core.count("state_repairs_started")
             self._index, core.changed = 0, True
         self._sources, self._index = others, max(self._index, index)
-        self._snapshots.receiver.repair = self
+        self._snapshots.receiver.repair, self._snapshots.sender.withholds = self, True
         core.apply_paused, core.state_invalid = reason, True
 
     def cancel(self) -> None:
         """Ask for a snapshot no longer. Apply stays paused: the caller restores the state in another way."""
         self._sources.clear()
-        self._snapshots.receiver.repair = None
+        self._snapshots.receiver.repair, self._snapshots.sender.withholds = None, False
 
     @property
     def _needed_index(self) -> int:
@@ -132,7 +132,7 @@ class StateRepair:
         core, source = self._core, self._sources[0]
         self._snapshots.adopt_repair(info, staged)
         self._sources.clear()
-        self._snapshots.receiver.repair = None
+        self._snapshots.receiver.repair, self._snapshots.sender.withholds = None, False
         core.apply_paused, core.state_invalid, core.changed = "", False, True
         core.count("state_repairs_completed")
         for listener in self.on_repaired:

@@ -1,9 +1,9 @@
-"""Finds a replica whose state has diverged, while it runs.
+"""The DIGEST groups of cluster versions 1 to 3, kept for nodes of older releases and the logs that they wrote.
 
-In the course of each ``interval`` entries every replica digests a window of slots, the next one each time, so
-that the cost is bounded and the whole state is covered in the long run. The leader then puts its digest into the
-log; whoever found another one at the same entry has diverged from the leader and must not serve. The windows
-follow from the log index alone.
+In the course of each ``interval`` entries every replica digests a window of slots, the next one each time. The leader
+then puts its digest into the log. A node of an older release halts when it has found another one. This release only
+reports that, since the leader may be the one that is wrong: :mod:`raftkv.consensus.verification` decides. The windows
+follow from the log index alone, and must stay exactly as those releases compute them.
 
 A window is digested in steps, slot by slot where the interval allows: 64 slots of a million keys at once stop the node
 for 20 ms while a forked child writes a snapshot, because looking at an object changes, and so copies, its page.
@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.errors import InvariantError
 from raftkv.store.digest import StateDigest, joined
 from raftkv.store.slots import SLOTS
 
@@ -33,24 +32,26 @@ class Audit:
     Interval 0: none.
     """
 
-    def __init__(
-        self,
-        digest: StateDigest,
-        interval: int,
-        on_digest: Callable[[int, int], None] | None = None,
-        index: int = 0,
-    ) -> None:
-        """``index`` is the last entry applied: a replica that begins within a round takes no digest of that one."""
+    def __init__(self, digest: StateDigest, interval: int) -> None:
         self.interval = interval
-        self.round = index // interval if interval else 0
-        """In which the last entry was."""
-        self.on_digest = on_digest
+        self.on_digest: Callable[[int, int], None] | None = None
+        self.on_mismatch: Callable[[int], None] | None = None
+        """Called with the index of a digest that differs from the leader's."""
         self.compared = 0
-        self._digest = digest
         self._step_entries = max(1, interval // WINDOW_SLOTS)
         self._step_slots = -(-WINDOW_SLOTS * self._step_entries // interval) if interval else 0
-        self._step = index // self._step_entries
         self._tag = interval % (1 << 64 - DIGEST_BITS) << DIGEST_BITS
+        self.restart(digest, 0)
+
+    def round_of(self, index: int) -> int:
+        """The round that entry ``index`` is in."""
+        return index // self.interval if self.interval else 0
+
+    def restart(self, digest: StateDigest, index: int) -> None:
+        """Go on with a state that was loaded at ``index``: no digest is taken of a round that has begun already."""
+        self._digest = digest
+        self._round = self.round_of(index)
+        self._step = index // self._step_entries
         self._windows: list[bytes] | None = [] if index == 0 else None
         """Of the steps of this round; None when some of them were not seen."""
         self._taken: dict[int, int] = {}
@@ -68,9 +69,9 @@ class Audit:
         self._step = step
         if self._windows is not None:
             self._windows.append(self._digest.window(step * self._step_slots % SLOTS, self._step_slots))
-        current = index // self.interval
-        if current != self.round:
-            self.round = current
+        current = self.round_of(index)
+        if current != self._round:
+            self._round = current
             windows, self._windows = self._windows, []
             if windows is not None:
                 digest = int.from_bytes(joined(windows)[: DIGEST_BITS // 8], "big") ^ others % (1 << DIGEST_BITS)
@@ -84,14 +85,10 @@ class Audit:
             self.on_digest(index, digest)
 
     def compare(self, index: int, digest: int) -> None:
-        """The leader's digest at ``index`` arrived. Raises InvariantError when ours differs."""
+        """The leader's digest at ``index`` arrived."""
         own = self._taken.get(index)
         if own is None or own >> DIGEST_BITS != digest >> DIGEST_BITS:
             return
         self.compared += 1
-        if own != digest:
-            msg = (
-                f"state diverged: digest {own:016x} at entry {index}, the leader has {digest:016x}; this replica stops "
-                "serving. Remove its data directory and let it rejoin, and keep a copy for analysis"
-            )
-            raise InvariantError(msg)
+        if own != digest and self.on_mismatch is not None:
+            self.on_mismatch(index)

@@ -231,7 +231,8 @@ class StateMachine:
                 self.expired_keys += self._expiry.after(self.keyspace)
                 if runner.serve is not None:
                     runner.serve(context)
-            self.audit.after(self.index, self.waiting.sum + sum([one.sum for one in self.parts.values()]))
+            if entry[1] < V4:
+                self.audit.after(self.index, self.waiting.sum + sum([one.sum for one in self.parts.values()]))
         self.origins.finish()
         return results
 
@@ -485,7 +486,7 @@ class StateMachine:
         ]
         alarms = [(one.node, one.kind, one.reason, one.since_ms) for one in self.alarms.standing]
         return State(
-            VERSION, self.index, self.stamp_ms, sessions, watches, self.audit.round, alarms, list(self.eventual),
+            VERSION, self.index, self.stamp_ms, sessions, watches, self.audit.round_of(self.index), alarms, list(self.eventual),
             *self.keyspace.library.state(), self.waiting.packed(),
             {name: packed for name, one in self.parts.items() if (packed := one.packed())}, self.cluster_version,
         )  # fmt: skip
@@ -525,7 +526,7 @@ class StateMachine:
         self.on_modes()
         self.index, self.stamp_ms, self.cluster_version = state.index, state.stamp_ms, state.cluster_version
         self._digest = StateDigest(keyspace)
-        self.audit = Audit(self._digest, self.audit.interval, self.audit.on_digest, state.index)
+        self.audit.restart(self._digest, state.index)
         for name, part in self.parts.items():
             part.restore(state.parts.get(name, b""), keyspace)
         for one in self.watches.listeners:

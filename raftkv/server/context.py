@@ -13,7 +13,7 @@ from raftkv.replicator import Applied, Replicator
 from raftkv.server.access import Guard, Registrar
 from raftkv.server.analytics import Survey
 from raftkv.server.clients import Accounting, Client, ClientRegistry
-from raftkv.server.disk import Archiver, Backups, DiskState, Saves
+from raftkv.server.disk import Archiver, Backups, DiskState, Integrity, Saves
 from raftkv.server.feed import Feed
 from raftkv.server.memory import Budget
 from raftkv.server.pubsub import PubSub
@@ -58,6 +58,8 @@ class Node(Protocol):
     """40 hex digits, new at every start."""
     saves: Saves
     """Snapshots of this node."""
+    integrity: Integrity
+    """Digest comparisons, state repair and bad values."""
     forwarder: Forwarder
     """Brings writes to the leader."""
     calls: PeerCalls

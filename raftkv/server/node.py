@@ -24,7 +24,7 @@ from raftkv.server.analytics import ANALYTICS_MARK, Survey
 from raftkv.server.clients import Accounting, ClientRegistry, GroupTicket, Ticket
 from raftkv.server.commands.sentinel import tell_of_master
 from raftkv.server.connections import Connection, Door, Feeder, Inlet, Routing
-from raftkv.server.disk import Backups, Disk, DiskCare, DiskState, Replay, Saves, end_soon, make_archiver
+from raftkv.server.disk import Backups, Disk, DiskCare, DiskState, Integrity, Replay, Saves, end_soon, make_archiver
 from raftkv.server.feed import Feed, Past
 from raftkv.server.http import HttpServer, make_app, metrics_text
 from raftkv.server.memory import MEMORY_MARK, Budget, MemoryKeeper, memory_available
@@ -145,6 +145,7 @@ class ServerNode:
             self.routing.decide,
         )  # fmt: skip
         self._replay = Replay(recovery, raft, machine, self.log)
+        self.integrity = Integrity(raft.replica, machine, lambda peer: raft.supports(peer, V4), self.log)
         self._make_budget(rng)
         self.eventual = None if eventual is None else self._make_eventual(eventual)
         self._hear()
@@ -203,7 +204,7 @@ class ServerNode:
             self.forwarder.on_link, self.calls.on_link, self.pubsub.others.on_link, self._waiting.on_link,
         ]  # fmt: skip
         raft.on_leader_change += [self.registrar.on_leader_change, self._on_leader_change]
-        raft.on_snapshot.append(self._on_snapshot)
+        raft.on_snapshot += [self._on_snapshot, self.integrity.on_snapshot]
         raft.on_received.append(self.saves.received)
 
     # ------------------------------------------------------------ life
@@ -415,7 +416,7 @@ class ServerNode:
         self.forwarder.take_back(tickets)
 
     def _on_digest(self, index: int, digest: int) -> None:
-        if self.raft.is_leader:
+        if self.raft.is_leader and not self.integrity.unresolved:  # older nodes halt on a digest that may be wrong
             self._proposer.add(GroupTicket(digest_group(index, digest), [], 2, _forget))
 
     # ------------------------------------------------------------ what commands see

@@ -6,8 +6,11 @@ removed included. Canonical means that it does not depend on how the state came 
 members of a set are sorted, members of a sorted set stand by (score, member), elements of a list by position.
 
 Cost: only slots that changed since the last call are hashed again, about half a microsecond a key of 64 bytes.
-:meth:`StateDigest.window` recomputes a range of slots from the data and ignores the cache: it finds memory that
-changed without a command, and a command that forgot :meth:`Database.touch`.
+:func:`scan` and :meth:`StateDigest.window` compute from the data and ignore the cache: they find memory that changed
+without a command, and a command that forgot :meth:`Database.touch`.
+
+A value that cannot be digested (:class:`raftkv.errors.BadValue`) counts by its key alone. Only :func:`digest_of` and
+:func:`slot_digest` raise for it.
 """
 
 from __future__ import annotations
@@ -22,6 +25,8 @@ from typing import Any, Final
 from xxhash import xxh3_64_intdigest, xxh3_128_digest, xxh3_128_hexdigest
 
 from raftkv.documents.indexes import definitions_of
+from raftkv.errors import BAD_VALUES_MAX, BadValue
+from raftkv.store.dump import without_references
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.kinds import kind_of
 from raftkv.store.slots import SLOTS
@@ -51,7 +56,26 @@ def _kind_and_payload(value: Any) -> tuple[int, bytes]:
 # ------------------------------------------------------------------ one slot
 def slot_digest(database: Database, slot: int) -> int:
     """64 bits that stand for all keys of ``slot``; 0 for an empty slot."""
-    bucket = database.bucket(slot)
+    return _bucket_digest(database, database.bucket(slot))
+
+
+def _tolerant_digest(database: Database, bucket: dict[bytes, Any], failed: dict[bytes, Exception] | None = None) -> int:
+    """The digest of a slot's keys. Those whose value raises count by name, and are added to ``failed``."""
+    try:
+        return _bucket_digest(database, bucket)
+    except MemoryError:
+        raise  # not the value's fault, and not the same on every replica
+    except Exception as error:  # noqa: BLE001 -- a bug made the value, so it may raise anything
+        if len(bucket) > 1:
+            each = (_tolerant_digest(database, {key: bucket[key]}, failed) for key in sorted(bucket))
+            return xxh3_64_intdigest(_little_endian(array("Q", each)))
+        (key,) = bucket
+        if failed is not None and len(failed) < BAD_VALUES_MAX:
+            failed[key] = error
+        return xxh3_64_intdigest(key)
+
+
+def _bucket_digest(database: Database, bucket: dict[bytes, Any]) -> int:
     if not bucket:
         return 0
     keys = sorted(bucket)
@@ -105,7 +129,8 @@ class StateDigest:
                 # A database that was empty has no digest of any slot worth keeping.
                 self._slots[index] = cached = array("Q", bytes(8 * SLOTS))
                 dirty = list(database.used_slots())
-            _refresh(database, cached, dirty)
+            for slot in dirty:
+                cached[slot] = _tolerant_digest(database, database.bucket(slot))
             parts += [struct.pack("<B", index), _little_endian(cached)]
         return xxh3_128_hexdigest(b"".join([*parts, _beside_keys(self._keyspace)]))
 
@@ -118,7 +143,7 @@ class StateDigest:
         parts: list[bytes] = []
         for index, database in enumerate(self._keyspace.databases):
             if database.size:
-                digests = array("Q", [slot_digest(database, slot) for slot in slots])
+                digests = array("Q", [_tolerant_digest(database, database.bucket(slot)) for slot in slots])
                 if any(digests):
                     parts += [struct.pack("<B", index), _little_endian(digests)]
         return xxh3_128_digest(b"".join([*parts, _beside_keys(self._keyspace)]))
@@ -129,9 +154,21 @@ def joined(windows: Iterable[bytes]) -> bytes:
     return xxh3_128_digest(b"".join(windows))
 
 
-def _refresh(database: Database, cached: array[int], slots: Iterable[int]) -> None:
-    for slot in slots:
-        cached[slot] = slot_digest(database, slot)
+def scan(keyspace: Keyspace, bad: list[BadValue]) -> bytes:
+    """16 bytes that stand for all keys, computed from the data. Values that cannot be digested are added to ``bad``.
+
+    Meant for a forked child: it leaves the pages of strings shared with the parent.
+    """
+    parts = [_beside_keys(keyspace)]
+    for index, database in enumerate(keyspace.databases):
+        if database.size or database.expires_count:
+            failed: dict[bytes, Exception] = {}
+            digests = array("Q", bytes(8 * SLOTS))
+            for slot in database.used_slots():
+                digests[slot] = _tolerant_digest(database, without_references(database.bucket(slot)), failed)
+            parts += [struct.pack("<Bqq", index, database.size, database.expires_count), _little_endian(digests)]
+            bad += [BadValue.of(index, key, error) for key, error in failed.items()][: BAD_VALUES_MAX - len(bad)]
+    return _digest_parts(parts)
 
 
 def _little_endian(numbers: array[int]) -> bytes:
@@ -147,6 +184,7 @@ def digest_of(keyspace: Keyspace) -> str:
     for index, database in enumerate(keyspace.databases):
         if database.size:
             digests = array("Q", bytes(8 * SLOTS))
-            _refresh(database, digests, database.used_slots())
+            for slot in database.used_slots():
+                digests[slot] = slot_digest(database, slot)
             parts += [struct.pack("<B", index), _little_endian(digests)]
     return xxh3_128_hexdigest(b"".join([*parts, _beside_keys(keyspace)]))

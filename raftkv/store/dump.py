@@ -30,13 +30,13 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import accumulate, pairwise
+from itertools import accumulate, islice, pairwise
 from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
 from raftkv.documents.indexes import Collections, Definition, definitions_of
-from raftkv.errors import CommandError, InvariantError
+from raftkv.errors import BAD_VALUES_MAX, BadValue, BadValuesError, CommandError, InvariantError
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.kinds import BY_NUMBER, kind_of
 from raftkv.store.parts import cut, damaged, pack_parts, unpack_parts
@@ -64,7 +64,33 @@ _COPY_BYTES_MAX: Final = 16 * 1024 * 1024
 
 # ------------------------------------------------------------------ dump
 def dump(keyspace: Keyspace) -> Iterator[bytes]:
-    """The stream, in chunks of about CHUNK_BYTES."""
+    """The stream, in chunks of about CHUNK_BYTES. Raises BadValuesError, which names the keys that cannot be written."""
+    try:
+        yield from _chunks(keyspace)
+    except MemoryError:
+        raise
+    except Exception as error:
+        bad = list(islice(_bad_values(keyspace), BAD_VALUES_MAX))
+        if bad:
+            raise BadValuesError(bad) from error
+        raise
+
+
+def _bad_values(keyspace: Keyspace) -> Iterator[BadValue]:
+    """Tries key by key what the dump does in bulk."""
+    for index, database in enumerate(keyspace.databases):
+        for key, value in database.items() if database.size else ():
+            try:
+                len(value)
+                len(kind_of(value).pack(value))
+                struct.pack("<q", database.expiries.get(key, 0))
+            except MemoryError:
+                raise
+            except Exception as error:  # noqa: BLE001 -- a bug made the value, so it may raise anything
+                yield BadValue.of(index, key, error)
+
+
+def _chunks(keyspace: Keyspace) -> Iterator[bytes]:
     pending: list[bytes] = []
     size = 0
     for body in _bodies(keyspace):

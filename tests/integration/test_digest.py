@@ -1,7 +1,7 @@
-"""A replica whose state has diverged finds it out by the audit in the log, and stops serving; the others go on.
+"""Divergence and bad values in real processes: the majority wins, the minority is repaired, and no node halts.
 
-The divergence is planted from outside: one node's process changes INCRBYFLOAT's function before it starts, so that it
-counts a marked key twice. The product has no hook for this, and the fast path leaves that command to its function.
+The bugs are injected from outside: a node's process changes a command's function before it starts. The product has no
+hook for this, and the fast path leaves INCRBYFLOAT to its function.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ import pytest
 from chaos.cluster import Cluster, wait_until
 from raftkv.cli.resp import ErrorText
 
-COUNTS_WRONG = """
+BUG = """
+from collections import deque
 from raftkv.commands import registry
 
 command = registry.TABLE[b"INCRBYFLOAT"]
@@ -20,131 +21,138 @@ right = command.function
 
 def wrong(context, argv):
     reply = right(context, argv)
-    return right(context, argv) if argv[1] == b"poisoned" else reply
+    if argv[1] == b"poisoned":
+        return right(context, argv)
+    if argv[1] == b"bad":
+        context.db.set(b"bad", deque([1]))
+    return reply
 
 
 object.__setattr__(command, "function", wrong)
 """
-INTERVAL = 8
-"""Entries between two audits. Each covers 64 of 16,384 slots, so 256 audits are one round through all of them."""
-ENTRIES_MAX = 3 * 256 * INTERVAL
 
 
-def halted(cluster: Cluster, place: int) -> str:
-    return (cluster.status(place) or {}).get("halted", "")
-
-
-def audit_everything(cluster: Cluster, writer: int, until: int | None) -> int:
-    """Write entries, one each, until node ``until`` halts or every slot was audited; how many."""
-    with cluster.connect(writer) as connection:
-        for count in range(1, ENTRIES_MAX + 1):
-            assert connection.call("SET", "filler", count) == "OK"
-            if until is not None and count % 64 == 0 and halted(cluster, until):
-                return count
-    return ENTRIES_MAX
-
-
-def poison(cluster: Cluster, place: int) -> None:
-    """Restart ``place`` as a node that counts wrong, with all three in agreement so far."""
-    with cluster.connect(cluster.leader()) as connection:
-        for one in range(200):
-            connection.ask("SET", f"key:{one}", one)
-    cluster.kill(place)
-    cluster.start_patched(place, COUNTS_WRONG)
+def start(make_cluster, nodes: int, buggy: list[int], **settings: object) -> Cluster:
+    cluster: Cluster = make_cluster(nodes, start=False, **settings)
+    cluster.may_diverge = True
+    cluster.patches.update(dict.fromkeys(buggy, BUG))
+    cluster.start_all()
     cluster.wait_ready()
+    return cluster
+
+
+def call(cluster: Cluster, place: int, *words: object) -> object:
+    with cluster.connect(place) as connection:
+        return connection.call(*words)
+
+
+def metric(cluster: Cluster, place: int, name: str) -> float:
+    lines = call(cluster, place, "RAFT.METRICS").decode().splitlines()
+    return next(float(line.split()[1]) for line in lines if line.startswith(f"raftkv_{name} "))
+
+
+def verify_until(cluster: Cluster, condition, what: str) -> None:
+    wait_until(lambda: condition() or (call(cluster, cluster.leader(), "RAFT.VERIFY") and False), what)
+
+
+def lead(cluster: Cluster, place: int) -> None:
+    assert call(cluster, cluster.leader(), "RAFT.TRANSFER", f"n{place + 1}") == "OK"
+    wait_until(lambda: cluster.leader() == place, f"node {place} leads")
+
+
+@pytest.mark.parametrize("leader", [0, 1], ids=["leader", "follower"])
+def test_a_diverged_replica_is_repaired_under_writes_and_keeps_its_old_snapshot(make_cluster, leader):
+    cluster = start(make_cluster, 3, [0], digest_interval=32)
+    lead(cluster, leader)
+    call(cluster, leader, "INCRBYFLOAT", "poisoned", 1)
+    assert call(cluster, 0, "GET", "poisoned") == b"2"
+    assert call(cluster, 0, "SAVE") == "OK"
+    acknowledged = []
+
+    def repaired() -> bool:
+        if call(cluster, 2, "SADD", "written", len(acknowledged)) in (0, 1):
+            acknowledged.append(len(acknowledged))
+        return metric(cluster, 0, "state_repairs_total") == 1
+
+    wait_until(repaired, "the diverged node is repaired")
+    assert [metric(cluster, place, "digest_mismatches_total") for place in range(3)] == [1, 0, 0]
+    assert "this replica has diverged from the majority" in cluster.log(0)
+    assert len(list((cluster.members[0].data / "snapshots" / "replaced").iterdir())) == 1
+    assert "internal error" not in cluster.log(0)
+    cluster.kill(0)
+    cluster.heal()
     cluster.wait_converged()
+    for place in range(3):
+        assert not cluster.status(place)["halted"]
+        assert call(cluster, place, "GET", "poisoned") == b"1"
+        assert set(map(int, call(cluster, place, "SMEMBERS", "written"))) >= set(acknowledged)
 
 
-def test_a_diverged_follower_quarantines_itself(make_cluster):
-    cluster = make_cluster(digest_interval=INTERVAL)
-    leader = cluster.leader()
-    victim = cluster.follower()
-    poison(cluster, victim)
-    leader = cluster.leader()
-    assert leader != victim
-    with cluster.connect(leader) as connection:
-        assert connection.ask("INCRBYFLOAT", "poisoned", 1) == b"1"
-    count = audit_everything(cluster, leader, victim)
-    wait_until(lambda: halted(cluster, victim), "the diverged node has noticed")
-    assert "diverged" in halted(cluster, victim)
-    print(f"\ndiverged follower found after {count} entries at an interval of {INTERVAL}: {halted(cluster, victim)}")
-    with cluster.connect(victim) as connection:
-        for words in (("GET", "poisoned"), ("SET", "key:1", "x")):
-            reply = connection.call(*words)
-            assert isinstance(reply, ErrorText), f"{words} -> {reply!r}"
-        assert str(connection.call("GET", "poisoned")).startswith("MISCONF")
-        assert connection.call("PING") == "PONG", "its operator can still ask it"
-    assert cluster.processes[victim].poll() is None
-    assert "diverged" in cluster.log(victim)
-    healthy = [place for place in cluster.running if place != victim]
-    for place in healthy:
-        assert not halted(cluster, place)
-        with cluster.connect(place) as connection:
-            assert connection.ask("GET", "poisoned") == b"1"
-            assert connection.ask("SET", f"after:{place}", "goes on") == "OK"
+def test_two_voters_that_differ_say_so_and_serve_until_an_operator_chooses(make_cluster):
+    cluster = start(make_cluster, 2, [0])
+    call(cluster, 0, "INCRBYFLOAT", "poisoned", 1)
+    verify_until(cluster, lambda: all(metric(cluster, one, "digest_conflict") for one in (0, 1)), "both see it")
+    assert "no majority" in cluster.status(1)["digest_conflict"]
+    assert "RAFT.REPAIR" in cluster.log(1)
+    assert [call(cluster, place, "GET", "poisoned") for place in (0, 1)] == [b"2", b"1"]
+    assert "only the leader" in str(call(cluster, cluster.follower(), "RAFT.VERIFY"))
+    for source in ("n1", "n9", b"\xff"):
+        assert "must be another member (n2); nothing was done" in str(call(cluster, 0, "RAFT.REPAIR", source))
+    assert call(cluster, 0, "RAFT.REPAIR", "n2") == "OK"
+    wait_until(lambda: metric(cluster, 0, "state_repairs_total"), "n1 is repaired")
+    verify_until(cluster, lambda: not any(metric(cluster, one, "digest_conflict") for one in (0, 1)), "both agree")
+    assert call(cluster, 0, "GET", "poisoned") == b"1"
+    cluster.kill(1)
+    wait_until(lambda: cluster.status(0)["role"] != "leader" and not cluster.status(0)["leader_id"], "n2 is missed")
+    assert "n2 is not connected" in str(call(cluster, 0, "RAFT.REPAIR", "n2"))
 
 
-def test_a_diverged_leader_does_not_take_the_others_with_it_silently(make_cluster):
-    """The audit compares with the leader: where that one is wrong, whoever differs stops, loudly, and nobody answers both.
-
-    A majority that differs from its leader stops, and with it the cluster: safe, and for an operator to judge.
-    """
-    cluster = make_cluster(digest_interval=INTERVAL)
-    victim = cluster.follower()
-    poison(cluster, victim)
-    with cluster.connect(cluster.leader()) as connection:
-        assert connection.ask("RAFT.TRANSFER", f"n{victim + 1}") == "OK"
-    wait_until(lambda: cluster.leader() == victim, "the poisoned node leads")
-    with cluster.connect(victim) as connection:
-        assert connection.ask("INCRBYFLOAT", "poisoned", 1) == b"2"
-    others = [place for place in range(3) if place != victim]
-
-    def noticed() -> bool:
-        with cluster.connect(victim, timeout_s=15) as connection:
-            for count in range(64):
-                if isinstance(connection.call("SET", "filler", count), ErrorText):
-                    break
-        return all(halted(cluster, place) for place in others)
-
-    wait_until(noticed, "the others have noticed", 60)
-    for place in others:
-        assert "diverged" in halted(cluster, place)
-        with cluster.connect(place) as connection:
-            assert isinstance(connection.call("GET", "poisoned"), ErrorText)
-    with cluster.connect(victim, timeout_s=15) as connection:
-        assert isinstance(connection.call("GET", "poisoned"), ErrorText), "alone, it must not serve"
+def test_a_bad_value_is_reported_by_key_and_snapshots_resume_once_it_is_deleted(make_cluster):
+    cluster = start(make_cluster, 1, [0])
+    named = "key 'bad' in database 0 (TypeError)"
+    assert call(cluster, 0, "INCRBYFLOAT", "bad", 1) == b"1"
+    verify_until(cluster, lambda: metric(cluster, 0, "bad_values") == 1, "the digest has met it")
+    refusal = call(cluster, 0, "SAVE")
+    assert isinstance(refusal, ErrorText)
+    assert named in str(refusal)
+    assert call(cluster, 0, "RAFT.STATUS", "bad_values") == [b"bad_values", [named.encode()]]
+    assert f"raft_bad_values:{named}" in call(cluster, 0, "INFO", "raft").decode()
+    for finder in ("digest", "snapshot"):
+        assert f"a value cannot be put into a {finder}" in cluster.log(0)
+    assert call(cluster, 0, "DEL", "bad") == 1
+    assert metric(cluster, 0, "bad_values") == 0
+    wait_until(lambda: call(cluster, 0, "SAVE") == "OK", "a snapshot is written")
 
 
-def test_replicas_that_agree_are_left_alone(make_cluster):
-    """The same entries with nothing planted: expiry, random draws and every type, audited through all slots."""
-    cluster = make_cluster(digest_interval=INTERVAL)
-    leader = cluster.leader()
-    with cluster.connect(leader) as connection:
-        for one in range(300):
+def test_replicas_that_agree_are_left_alone_whatever_their_past(make_cluster):
+    """Expiry, random draws, every type and the state besides the keys; one replica is loaded from its snapshot."""
+    cluster = make_cluster()
+    leader, restarted = cluster.leader(), cluster.follower()
+    with cluster.connect(leader) as connection, cluster.connect(leader) as watcher:
+        watcher.ask("WATCH", "list", "zset")
+        connection.ask("ACL", "SETUSER", "reader", "on", "nopass", "~*", "+@read")
+        connection.ask("XGROUP", "CREATE", "stream", "group", "$", "MKSTREAM")
+        for one in range(60):
             connection.ask("SET", f"short:{one}", one, "PX", 20 + one * 10)
             connection.ask("SADD", f"set:{one % 7}", *range(one, one + 9))
             connection.ask("ZADD", "zset", one / 3, f"m{one % 50}")
             connection.ask("HINCRBYFLOAT", "hash", f"f{one % 9}", "0.1")
             connection.ask("SPOP", f"set:{one % 7}", 2)
-            connection.ask("RPUSH", "list", one)
-    audit_everything(cluster, leader, None)
-    for place in cluster.running:
-        assert not halted(cluster, place)
+            connection.ask("EVAL", f"return redis.call('RPUSH', KEYS[1], {one % 5})", 1, "list")
+            connection.ask("XADD", "stream", "*", "field", one)
+            connection.ask("XREADGROUP", "GROUP", "group", f"c{one % 3}", "STREAMS", "stream", ">")
+            connection.ask("JSON.SET", f"document:{one % 4}", "$", f'{{"n": {one}}}')
+            if one == 30:
+                assert call(cluster, restarted, "SAVE") == "OK"
+                cluster.kill(restarted)
+                cluster.heal()
+    began = [metric(cluster, place, "uptime_seconds") for place in range(3)]
+
+    def verified(place: int) -> bool:
+        return (
+            metric(cluster, place, "uptime_seconds") - metric(cluster, place, "digest_verified_age_seconds")
+            > began[place]
+        )
+
+    verify_until(cluster, lambda: all(map(verified, range(3))), "every replica agreed with a majority")
     cluster.wait_converged()
-
-
-@pytest.mark.soak
-def test_a_diverged_follower_is_found_at_the_default_interval(make_cluster):
-    cluster = make_cluster()
-    victim = cluster.follower()
-    poison(cluster, victim)
-    with cluster.connect(cluster.leader()) as connection:
-        connection.ask("INCR", "poisoned")
-
-    def noticed() -> bool:
-        with cluster.connect(cluster.leader()) as connection:
-            for count in range(2000):
-                connection.call("SET", "filler", count)
-        return bool(halted(cluster, victim))
-
-    wait_until(noticed, "the diverged node has noticed", 1800)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from chaos.sim.clients import resp
+from chaos.sim.divergence import VerifyingMember
 from chaos.sim.profiles import Profile
 from chaos.sim.scene import Scene
 from chaos.sim.world import pinned
@@ -15,13 +16,20 @@ from raftkv.machine.batch import PLAIN, Group, encode_group
 class Cluster(Scene):
     """Remembers the acknowledged writes, so that it can check them on every member."""
 
-    def __init__(self, seed, nodes, **profile):
+    def __init__(self, seed, nodes, digest_interval=0, **profile):
+        """Digests are compared only with a ``digest_interval``."""
+        self._digest_interval = digest_interval
         super().__init__(seed, Profile("repair", "no fault by chance", **profile), nodes)
         self.acknowledged = {}
         self._written = 0
         for member in self.members.values():
             member.start()
         self.until(self.leader)
+
+    def make_member(self, node_id):
+        if not self._digest_interval:
+            return super().make_member(node_id)
+        return VerifyingMember(self, node_id, self.ids, self._digest_interval)
 
     def run(self, seconds):
         self.scheduler.run_until(self.scheduler.now + seconds)

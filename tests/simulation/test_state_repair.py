@@ -82,6 +82,14 @@ def test_a_paused_replica_still_makes_up_the_majority(group):
     finish(group, member)
 
 
+def test_a_repaired_leader_answers_at_once_what_the_snapshot_covered(group):
+    leader = group.leader()
+    start(leader, group.followers()[0], index=leader.log.last_index + 1)
+    outcome = group.submit()
+    finish(group, leader)
+    group.until(outcome.__len__, 0.1)
+
+
 def test_the_applied_index_does_not_go_back_to_an_older_snapshot_of_the_source(group):
     member, source = group.followers()
     snapshot(group, source)

@@ -1,4 +1,4 @@
-"""The audit: digests of a window of slots at set entries, compared with the leader's."""
+"""The DIGEST groups of older cluster versions: a window of slots at set entries, compared with the leader's."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.errors import InvariantError
 from raftkv.machine.audit import KEPT, WINDOW_SLOTS, Audit
 from raftkv.store.digest import StateDigest
 from raftkv.store.keyspace import Keyspace
@@ -24,7 +23,10 @@ class Replica:
         for key, value in keys.items():
             self.keyspace[0].set(key.encode(), value)
         self.taken = []
-        self.audit = Audit(StateDigest(self.keyspace), INTERVAL, lambda *one: self.taken.append(one))
+        self.differed = []
+        self.audit = Audit(StateDigest(self.keyspace), INTERVAL)
+        self.audit.on_digest = lambda *one: self.taken.append(one)
+        self.audit.on_mismatch = self.differed.append
 
     def upto(self, index, first=1):
         for one in range(first, index + 1):
@@ -53,7 +55,7 @@ def test_equal_states_agree_whatever_their_history():
     assert one.taken == other.taken
     for index, digest in one.taken:
         other.audit.compare(index, digest)
-    assert other.audit.compared == 10
+    assert (other.audit.compared, other.differed) == (10, [])
 
 
 def test_every_slot_is_covered_in_turn_so_any_difference_is_found():
@@ -80,7 +82,8 @@ def test_an_interval_covers_a_window_in_the_smallest_steps_it_allows(interval):
 
 def test_nodes_with_different_intervals_are_not_compared():
     one, other = Replica(), Replica()
-    one.audit = Audit(StateDigest(one.keyspace), 2 * INTERVAL, lambda *taken: one.taken.append(taken))
+    one.audit = Audit(StateDigest(one.keyspace), 2 * INTERVAL)
+    one.audit.on_digest = lambda *taken: one.taken.append(taken)
     one.upto(100)
     other.upto(100)
     for index, digest in one.taken:
@@ -88,15 +91,12 @@ def test_nodes_with_different_intervals_are_not_compared():
     assert other.audit.compared == 0
 
 
-def test_a_difference_stops_the_replica_and_says_where_and_what_to_do():
+def test_a_difference_is_reported_and_raises_nothing():
     replica = Replica()
     replica.upto(INTERVAL)
     index, digest = replica.taken[0]
-    with pytest.raises(InvariantError) as caught:
-        replica.audit.compare(index, digest ^ 1)
-    text = str(caught.value)
-    assert f"digest {digest:016x} at entry 10, the leader has {digest ^ 1:016x}" in text
-    assert "Remove its data directory and let it rejoin" in text
+    replica.audit.compare(index, digest ^ 1)
+    assert replica.differed == [INTERVAL]
 
 
 def test_a_digest_at_an_entry_of_which_there_is_none_here_says_nothing():
@@ -121,7 +121,9 @@ def test_a_loaded_state_takes_its_first_digest_of_a_whole_round():
     loaded = []
     for index in (0, 1, 25, 30, 31):
         taken = []
-        audit = Audit(StateDigest(replica.keyspace), INTERVAL, lambda *one, taken=taken: taken.append(one), index)
+        audit = Audit(StateDigest(replica.keyspace), INTERVAL)
+        audit.on_digest = lambda *one, taken=taken: taken.append(one)
+        audit.restart(StateDigest(replica.keyspace), index)
         for one in range(index + 1, 61):
             audit.after(one)
         loaded.append(taken)

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.commands.registry import TABLE
-from raftkv.errors import CommandError, InvariantError, RaftKVError
+from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.answers import Apart
 from raftkv.machine.batch import DIGEST, OPEN, PLAIN, TICK, TXN, WATCH, Group, Run, Watched, encode_group, header
 from raftkv.machine.expiry import KEYS_BEFORE_V4
@@ -94,7 +94,7 @@ class Replica:
         sessions = [
             (name, one.ttl_ms, one.used_ms, one.acknowledged, one.replies) for name, one in machine.sessions.by_id.items()
         ]  # fmt: skip
-        return machine.digest(), machine.stamp_ms, sessions, watched, machine.audit.round
+        return machine.digest(), machine.stamp_ms, sessions, watched, machine.audit.round_of(machine.index)
 
 
 def shown(result):
@@ -410,7 +410,7 @@ def test_a_state_is_loaded_wherever_its_stream_is_cut(sizes):
 
 
 # ------------------------------------------------------------------ the audit's place in the log
-def test_a_digest_of_another_state_in_the_log_stops_the_replica():
+def test_a_digest_of_another_state_in_the_log_is_reported_and_apply_goes_on():
     replica = Replica(digest_interval=2)
     taken = []
     replica.machine.audit.on_digest = lambda index, digest: taken.append((index, digest))
@@ -420,8 +420,18 @@ def test_a_digest_of_another_state_in_the_log_stops_the_replica():
     assert index == 2
     assert replica.apply((Group(DIGEST, 0, 0, b"", numbers=(index, digest)), [])) is None
     assert replica.machine.audit.compared == 1
-    with pytest.raises(RaftKVError, match="state diverged"):
-        replica.apply((Group(DIGEST, 0, 0, b"", numbers=(index, digest ^ 1)), []))
+    differed = []
+    replica.machine.audit.on_mismatch = differed.append
+    assert replica.apply((Group(DIGEST, 0, 0, b"", numbers=(index, digest ^ 1)), [])) is None
+    assert differed == [index]
+
+
+def test_an_entry_prepared_before_a_state_repair_is_still_answered():
+    machine = StateMachine(answers_all=False)
+    entry = header(1) + encode_group(plain([b"INCR", b"n"])[0])
+    machine.prepare(entry, [])
+    machine.load(StateMachine().dump())
+    assert machine.apply(1, bytes(bytearray(entry))) == [[1]]
 
 
 def test_no_entry_is_applied_twice():

@@ -71,6 +71,7 @@ def node():
         memory=Budget(Settings(), StateMachine(), dict, 1 << 30, Random(1)), disk=DiskState(),
         clients=ClientRegistry(), archiver=None, eventual=None, clock=SimpleNamespace(monotonic=lambda: 12.5), started=2.0,
         recovery=SimpleNamespace(seconds={"log": 0.5, "snapshot": 1.5}),
+        integrity=SimpleNamespace(verified_age_s=1.0, digest_cpu_s=0.5, unresolved="", repairing=False, bad_values=[]),
         tls=SimpleNamespace(expiry={}, trouble="", refusals={}),
     )  # fmt: skip
 

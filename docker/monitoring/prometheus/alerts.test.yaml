@@ -183,6 +183,39 @@ tests:
           - {labels: '{alertname="RaftkvMemoryFull", job="store"}', value: 1}
           - {labels: '{alertname="RaftkvMemoryFillsUp", job="store"}', value: 1}
 
+  - name: n1 diverges and is repaired at once, n2 diverged before its first scrape and finds no source
+    interval: 1m
+    input_series:
+      - {series: 'raftkv_digest_mismatches_total{job="raftkv", instance="n1"}', values: 0x70 1x80}
+      - {series: 'raftkv_state_repair_active{job="raftkv", instance="n1"}', values: 0x70 1 0x79}
+      - {series: 'raftkv_digest_mismatches_total{job="raftkv", instance="n2"}', values: _x70 1x80}
+      - {series: 'raftkv_state_repair_active{job="raftkv", instance="n2"}', values: _x70 1x20 0x59}
+      - {series: 'raftkv_digest_mismatches_total{job="raftkv", instance="n3"}', values: 0x150}
+      - {series: 'raftkv_digest_verified_age_seconds{job="raftkv", instance="n3"}', values: 480x150}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 80m
+        exp_samples:
+          - {labels: '{alertname="RaftkvReplicaDiverged", instance="n1"}', value: 1}
+          - {labels: '{alertname="RaftkvReplicaDiverged", instance="n2"}', value: 1}
+          - {labels: '{alertname="RaftkvStateRepairStuck", instance="n2"}', value: 1}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 145m, exp_samples: []}
+
+  - name: two voters disagree, and one of them holds a bad value
+    interval: 1m
+    input_series:
+      - {series: 'raftkv_digest_conflict{job="raftkv", instance="n1"}', values: 1x40}
+      - {series: 'raftkv_digest_verified_age_seconds{job="raftkv", instance="n1"}', values: 0+60x40}
+      - {series: 'raftkv_bad_values{job="raftkv", instance="n1"}', values: 0x40}
+      - {series: 'raftkv_bad_values{job="raftkv", instance="n2"}', values: 1x40}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="RaftkvDigestConflict", instance="n1"}', value: 1}
+          - {labels: '{alertname="RaftkvNotVerified", instance="n1"}', value: 1}
+          - {labels: '{alertname="RaftkvBadValue", instance="n2"}', value: 1}
+
   - name: the certificate of n1 has a week left, and its successor came with the wrong key
     interval: 1m
     input_series:

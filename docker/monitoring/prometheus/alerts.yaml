@@ -56,6 +56,42 @@ groups:
           summary: "{{ $labels.instance }} of {{ $labels.job }} hit a bug in raftkv ({{ $labels.where }})"
           remedy: "Search its log for 'internal error' and report the traceback. Until it is fixed, avoid the request that causes it."
 
+      - alert: RaftkvDigestConflict
+        expr: raftkv_digest_conflict == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The replicas of {{ $labels.job }} hold different data, and no majority agrees"
+          remedy: "Start the voters that are down. If all are up, choose the right one and run RAFT.REPAIR on the others."
+
+      - alert: RaftkvBadValue
+        expr: raftkv_bad_values > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} holds a value that cannot be digested or saved"
+          remedy: "RAFT.STATUS bad_values names the keys. Delete them, and report the bug."
+
+      - alert: RaftkvReplicaDiverged
+        expr: increase(raftkv_digest_mismatches_total[1h]) > 0 or raftkv_digest_mismatches_total > 0 unless raftkv_digest_mismatches_total offset 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} differed from the majority"
+          remedy: "It repairs itself. The cause is a bug or bad memory: keep its log and snapshots/replaced."
+
+      - alert: RaftkvStateRepairStuck
+        expr: raftkv_state_repair_active == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} gets no snapshot to repair its state"
+          remedy: "See whether the other members run and can write snapshots, and whether its disk has room."
+
+      - alert: RaftkvNotVerified
+        expr: raftkv_digest_verified_age_seconds > 1800
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has not agreed with a majority for {{ $value | humanizeDuration }}"
+          remedy: "A majority must be up, upgraded and able to fork. Their logs say why a digest failed."
+
       - alert: RaftkvMemberUnreachable
         expr: raftkv_raft_peer_connected == 0 and on (job, instance) raftkv_raft_role{role="leader"} == 1
         for: 1m

@@ -26,6 +26,7 @@ Book: TypeAlias = Literal["changes", "refusals"]
 
 AUDITED: Final = frozenset({
     "ACL SETUSER", "ACL DELUSER", "ACL LOAD", "ACL SAVE", "CONFIG SET", "RAFT.ADD", "RAFT.REMOVE", "RAFT.PROMOTE",
+    "RAFT.REPAIR",
     "RAFT.TRANSFER", "RAFT.ALARM CLEAR", "RAFT.BACKUP BEGIN", "FAULT CUT", "FAULT HEAL", "CLIENT KILL", "CLIENT PAUSE",
 })  # fmt: skip
 FILE_BYTES: Final = 4 * 1024 * 1024

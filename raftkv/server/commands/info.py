@@ -323,6 +323,9 @@ def _raft(node: Node, status: ReplicationStatus) -> Fields:
         "raft_peer_versions": ",".join(f"{name}={peer.version}" for name, peer in status.peers.items()),
         "raft_connected_peers": sum(peer.connected for peer in status.peers.values()),
         "raft_repairing": status.repairing,
+        "raft_state_repair": int(node.integrity.repairing),
+        "raft_digest_conflict": node.integrity.unresolved,
+        "raft_bad_values": "; ".join(node.integrity.bad_values),
         "raft_halted": status.halted.replace("\r", " ").replace("\n", " "),
         "eventual_databases": ",".join(map(str, node.machine.eventual)),
     }

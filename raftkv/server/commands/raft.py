@@ -75,6 +75,9 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
         b"failed_index": status.failed_index,
         b"waiting_for": [one.encode() for one in status.waiting_for],
         b"repairing": status.repairing.encode(),
+        b"state_repair": int(node.integrity.repairing),
+        b"digest_conflict": node.integrity.unresolved.encode(),
+        b"bad_values": [one.encode() for one in node.integrity.bad_values],
         b"fast_path": fast.FORM.encode(),
         b"uptime_s": int(node.clock.monotonic() - node.started),
     }

@@ -4,6 +4,7 @@ from raftkv.server.disk.archiver import Archiver, ArchiveState, make_archiver
 from raftkv.server.disk.backups import PIECE_BYTES_MAX, Backups
 from raftkv.server.disk.care import DiskCare
 from raftkv.server.disk.failure import ANSWER_S, EXIT_DISK, end_soon, is_disk_error
+from raftkv.server.disk.integrity import Integrity
 from raftkv.server.disk.opening import Disk, open_disk
 from raftkv.server.disk.replay import Replay
 from raftkv.server.disk.saves import Saves
@@ -20,6 +21,7 @@ __all__ = [
     "Disk",
     "DiskCare",
     "DiskState",
+    "Integrity",
     "Replay",
     "Saves",
     "alarm_group",

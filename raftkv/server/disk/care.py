@@ -102,7 +102,7 @@ class DiskCare:
 
     def _on_snapshot_failed(self, _index: int, size_bytes: int, _seconds: float) -> None:
         error = self._raft.replica.snapshots.error
-        if not size_bytes and error is not None and self._reserve.helps(error, "a snapshot"):
+        if not size_bytes and isinstance(error, OSError) and self._reserve.helps(error, "a snapshot"):
             self._log.warning("the reserve was given back for a snapshot", bytes=self._reserve.size_bytes)
 
     # ------------------------------------------------------------ slow, failed

@@ -106,6 +106,51 @@ def _connections() -> tuple[Metric, ...]:
     )  # fmt: skip
 
 
+def _integrity() -> tuple[Metric, ...]:
+    def event(name: str) -> Reader:
+        return _one(lambda s: s.metrics.raft_events.get(name, 0))
+
+    return (
+        Metric(
+            "raftkv_digest_verified_age_seconds",
+            "gauge",
+            "Time since this replica's digest last agreed with a majority, or since its start.",
+            _one(lambda s: s.node.integrity.verified_age_s),
+        ),
+        Metric(
+            "raftkv_digest_cpu_seconds",
+            "gauge",
+            "Processor time that the last digest of all data took.",
+            _one(lambda s: s.node.integrity.digest_cpu_s),
+        ),
+        Metric(
+            "raftkv_digest_mismatches_total",
+            "counter",
+            "Comparisons in which this replica differed from the majority.",
+            event("digests_diverged"),
+        ),
+        Metric(
+            "raftkv_digest_conflict",
+            "gauge",
+            "1 while the voters' digests differ and none has a majority.",
+            _one(lambda s: bool(s.node.integrity.unresolved)),
+        ),
+        Metric(
+            "raftkv_state_repair_active",
+            "gauge",
+            "1 while this replica waits for a snapshot that replaces its state.",
+            _one(lambda s: s.node.integrity.repairing),
+        ),
+        Metric("raftkv_state_repairs_total", "counter", "State repairs completed.", event("state_repairs_completed")),
+        Metric(
+            "raftkv_bad_values",
+            "gauge",
+            "Keys whose value cannot be digested or written to a snapshot.",
+            _one(lambda s: len(s.node.integrity.bad_values)),
+        ),
+    )
+
+
 def _tls() -> tuple[Metric, ...]:
     return (
         Metric("raftkv_tls_expiry_timestamp_seconds", "gauge",
@@ -333,6 +378,7 @@ METRICS: Final = (
     *_memory(),
     *_raft(),
     *_replication(),
+    *_integrity(),
     *_disk(),
     *_archive(),
     *_eventual(),

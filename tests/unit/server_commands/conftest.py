@@ -217,6 +217,9 @@ class FakeNode:
     pubsub: PubSub = field(default_factory=lambda: PubSub(Others(None, lambda: (), None)))
     tracking: Tracking = field(init=False)
     partings: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(is_over=lambda _: True))
+    integrity: SimpleNamespace = field(
+        default_factory=lambda: SimpleNamespace(repairing=False, unresolved="", bad_values=[])
+    )
     eventual: None = None
     started: float = 900.0
     run_id: str = "f" * 40

@@ -199,6 +199,8 @@ class TestRaft:
             b"term": 7, b"commit_index": 100, b"applied_index": 99, b"last_index": 101, b"first_index": 5,
             b"durable_index": 100, b"synced_index": 0, b"snapshot_index": 4, b"pending": 2, b"leader_changes": 0, b"members": 3,
             b"alarms": [], b"halted": b"", b"repairing": b"", b"uptime_s": 100, b"fast_path": FORM.encode(), b"voter": 1, b"voters": 3,
+            b"state_repair": 0, b"digest_conflict": b"", b"bad_values": [],
+            b"apply_paused": b"", b"failed_index": 0, b"waiting_for": [],
             b"learners": 0, b"configuration_index": 0, b"changing": 0, b"cluster_version": 3, b"supported_version": 4,
             b"client_addresses": [b"127.0.0.1:7379", b"127.0.0.1:7380", b"127.0.0.1:7381"],
         }  # fmt: skip

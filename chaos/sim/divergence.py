@@ -1,0 +1,118 @@
+"""Replicas that compare their digests, and a world in which one at a time silently diverges and must be repaired."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from random import Random
+from typing import Final
+
+from chaos.sim.checks import Violation
+from chaos.sim.member import DIGEST_INTERVAL, Member, Surroundings
+from chaos.sim.profiles import Profile
+from chaos.sim.world import World
+from raftkv.consensus.verification import Outcome, describe
+from raftkv.machine.full_digest import full_digest
+
+STRAY_KEY: Final = b"stray"
+"""No client uses it, so what clients are promised can be checked as in any run."""
+DIVERGE_GAP_S: Final = 1.5
+REPAIRED_WITHIN_S: Final = 30.0
+
+
+class DelayedDigester:
+    """Stands in for the forked child: the state as of the start, digested a little later."""
+
+    cpu_s = 0.0
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._digest, self._ready_at = 0, 0.0
+        self.running = False
+
+    def start(self) -> None:
+        member = self._member
+        self._digest, _ = full_digest(member.machine)
+        self.running, self._ready_at = True, member.monotonic() + member.snapshot_s()
+
+    def poll(self) -> int | None:
+        if self._member.monotonic() < self._ready_at:
+            return None
+        self.running = False
+        return self._digest
+
+
+class VerifyingMember(Member):
+    """A node that takes part in digest comparisons, as a server does."""
+
+    def __init__(self, world: Surroundings, node_id: str, peers: list[str], interval: int = DIGEST_INTERVAL) -> None:
+        super().__init__(world, node_id, peers)
+        self._interval = interval
+        self.outcomes: list[Outcome] = []
+        """Of all its lives."""
+        self.installed = False
+        """It has loaded a leader's snapshot."""
+
+    def _boot(self) -> None:
+        super()._boot()
+        verifier = self.replica.verifier
+        verifier.enable(DelayedDigester(self), self._interval, lambda peer: self.others[peer].up)
+        verifier.on_outcome = self._on_outcome
+        self.replica.snapshots.receiver.on_end = self._on_received
+
+    def _on_received(self, _name: str, _size: int, error: OSError | None) -> None:
+        self.installed |= error is None
+
+    def _on_outcome(self, outcome: Outcome, index: int, digests: Mapping[str, int]) -> None:
+        self.outcomes.append(outcome)
+        if outcome != "agreed":
+            self.world.note(outcome, self.id, f"at {index}: {describe(digests)}")
+
+
+class DivergingWorld(World):
+    """Besides the faults of its profile, replicas get a key that is not in the log: always the same minority."""
+
+    def __init__(self, seed: int, profile: Profile, nodes: int, *, diverges: bool = True) -> None:
+        """Without ``diverges`` the run shows that equal replicas are never taken for different."""
+        super().__init__(seed, profile, nodes)
+        self._dice = Random(f"{self.label}/divergence")  # noqa: S311 -- seeded on purpose
+        self._victims = self._dice.sample(self.ids, (nodes - 1) // 2) if diverges else []
+        self.scheduler.after(DIVERGE_GAP_S, self._diverge)
+
+    def make_member(self, node_id: str) -> Member:
+        return VerifyingMember(self, node_id, self.ids)
+
+    def _diverge(self) -> None:
+        if not self._victims or self.scheduler.now >= self.healed_s:
+            return
+        member = self.members[self._dice.choice(self._victims)]
+        if member.up:
+            member.machine.keyspace[0].set(STRAY_KEY, self._dice.randbytes(4))
+            self.note("diverges", member.id, "leader" if member.replica.core.is_leader else "follower")
+        self.scheduler.after(DIVERGE_GAP_S * 2 * self._dice.random(), self._diverge)
+
+    def _diverged(self) -> list[str]:
+        return [one for one in self.ids if self.members[one].machine.keyspace[0].raw(STRAY_KEY)]
+
+    def _drain(self) -> None:
+        """A diverged leader's snapshot spreads the key. Then an operator may have to choose, or all may have it."""
+        deadline = self.scheduler.now + REPAIRED_WITHIN_S
+        while diverged := self._diverged():
+            healthy = [one for one in self.ids if one not in diverged]
+            if not healthy and self._copied():
+                break
+            if self.scheduler.now >= deadline:
+                raise Violation("digest", f"{', '.join(diverged)} diverged and was not repaired")
+            for member in map(self.members.__getitem__, diverged):
+                replica = member.replica
+                if healthy and member.up and replica.verifier.unresolved and self._copied():
+                    member.call(replica.state_repair.start, healthy, replica.core.committed, "an operator chose")
+            self.scheduler.run_until(self.scheduler.now + 0.1)
+        for member in self.members.values():
+            assert isinstance(member, VerifyingMember)
+            if not self._victims and set(member.outcomes) - {"agreed"}:
+                raise Violation("digest", f"{member.id} found a difference, and none was made")
+        super()._drain()
+
+    def _copied(self) -> bool:
+        """Whether any leader has sent a snapshot to a follower that was behind."""
+        return any(isinstance(one, VerifyingMember) and one.installed for one in self.members.values())

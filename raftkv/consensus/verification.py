@@ -1,0 +1,233 @@
+"""Compares the states of the replicas, and has the minority repaired.
+
+The leader opens a round by naming the last entry of its log. Each member, when it has applied exactly that entry,
+computes a digest of its whole state beside the event loop and sends it to all the others. Each member then counts for
+itself: a digest that a majority of the voters has is right, also against the leader, and a member with another one
+repairs itself from that majority (:mod:`raftkv.consensus.state_repair`). Nothing is written to the log, so an idle
+cluster is compared like a busy one, and a replay has nothing to repeat.
+
+Without a majority no replica is known to be wrong, so none is overwritten and none stops: the disagreement is reported,
+and rounds are repeated until a missing voter decides it or an operator does. A majority that rests on copies is no
+majority either: a follower that has just loaded a diverged leader's snapshot must not help it outvote the last good
+replica.
+
+Any message may be lost. That leaves a round undecided at some members, and the leader opens another.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Final, Literal, Protocol, TypeAlias
+
+from raftkv.consensus.core import Core
+from raftkv.consensus.messages import DigestReport, DigestRequest
+from raftkv.consensus.snapshots import Snapshots
+from raftkv.consensus.state_repair import StateRepair
+
+PERIOD_S: Final = 480.0
+"""Rounds begin at least this often, which leaves two minutes of ten for a round to finish."""
+RETRY_S: Final = 10.0
+"""Least time to the first round after a start, and to the next one after a round without full agreement."""
+REST_MIN_S: Final = 1.0
+CPU_SHARE: Final = 0.005
+"""Rounds earlier than PERIOD_S are spaced so that they take at most this share of a core."""
+ROUNDS_KEPT: Final = 8
+"""A slow member's digest still counts when this many later rounds have begun."""
+
+Outcome: TypeAlias = Literal["agreed", "other_diverged", "diverged", "no_majority"]
+
+
+class Digester(Protocol):
+    """Computes digests of the state machine without stopping the node (a forked process; inline in a simulation)."""
+
+    def start(self) -> None:
+        """Begin a digest of the state as it is now. Never raises."""
+        ...
+
+    def poll(self) -> int | None:
+        """The digest, once. None while it is being computed, and if that failed."""
+        ...
+
+    @property
+    def running(self) -> bool: ...
+    @property
+    def cpu_s(self) -> float:
+        """Processor time that the last one took."""
+        ...
+
+
+@dataclass(slots=True)
+class _Round:
+    index: int
+    digests: dict[str, int] = field(default_factory=dict)
+    """By member."""
+    copies: set[str] = field(default_factory=set)
+    """Members whose state is an unconfirmed copy of a leader's."""
+    outcome: Outcome | None = None
+
+
+class DigestVerifier:
+    """One member's part in the comparisons. It does nothing until :meth:`enable` is called."""
+
+    def __init__(self, core: Core, snapshots: Snapshots, repair: StateRepair) -> None:
+        self._core = core
+        self._snapshots = snapshots
+        self._repair = repair
+        self._digester: Digester | None = None
+        self._takes_part: Callable[[str], bool] = lambda _peer: False
+        self._interval = 0
+        self._rounds: dict[tuple[int, int], _Round] = {}
+        """By the leader's term and its count of rounds."""
+        self._opened = 0
+        self._own: tuple[int, int] | None = None
+        """The round that the digester works for."""
+        self._due: tuple[int, int] | None = None
+        self.due_index = 0
+        """:meth:`take_digest` must be called right after this entry is applied; 0: none."""
+        self._last_began = self.verified_at = core.monotonic()
+        """When this replica last agreed with a majority; its start until then."""
+        self._repairing = False
+        self.unresolved = ""
+        """Which voters disagree without a majority; empty when none do."""
+        self.on_outcome: Callable[[Outcome, int, Mapping[str, int]], None] = lambda _outcome, _index, _digests: None
+        """Called with the index and the digests by member when a round is decided, and when a late digest changes that."""
+        repair.on_repaired.append(self._on_repaired)
+
+    def enable(self, digester: Digester, interval: int, takes_part: Callable[[str], bool]) -> None:
+        """Compare every ``interval`` entries, as far as CPU_SHARE allows.
+
+        ``takes_part`` says whether a member is connected and understands these messages and state repair.
+        """
+        self._digester, self._interval, self._takes_part = digester, interval, takes_part
+
+    def _peers(self) -> list[str]:
+        return [peer for peer in self._core.others if self._takes_part(peer)]
+
+    # ------------------------------------------------------------ opening rounds
+    def tick(self) -> None:
+        """Collect this replica's digest; on the leader, open a round when one is due."""
+        core, digester = self._core, self._digester
+        if digester is None:
+            return
+        if digester.running:
+            digest = digester.poll()
+            if digest is not None and self._own in self._rounds and not core.apply_paused:
+                copied = self._snapshots.is_unconfirmed_copy
+                report = DigestReport(*self._own, self._rounds[self._own].index, digest, copied)
+                for peer in self._peers():
+                    core.wire.send(peer, report)
+                self.on_report(core.node_id, report)
+        elif core.is_leader and not core.apply_paused and self._is_due(digester.cpu_s):
+            self.open_round()
+
+    def _is_due(self, cpu_s: float) -> bool:
+        core = self._core
+        elapsed = core.monotonic() - self._last_began
+        if elapsed >= PERIOD_S:
+            return True
+        if elapsed < max(REST_MIN_S, cpu_s / CPU_SHARE) or not (peers := self._peers()):
+            return False
+        last = self._rounds[max(self._rounds)] if self._rounds else _Round(0)
+        if core.applied - last.index >= self._interval:
+            return True
+        found = {last.digests.get(member) for member in (core.node_id, *peers)}
+        return elapsed >= RETRY_S and (len(found) > 1 or None in found)
+
+    def open_round(self) -> None:
+        """On the leader: compare the states now."""
+        core = self._core
+        self._opened += 1
+        # No member can have applied more than the leader's log holds, and the request travels ahead of what follows.
+        request = DigestRequest(core.term, self._opened, core.log.last_index)
+        for peer in self._peers():
+            core.wire.send(peer, request)
+        self.on_request(core.node_id, request)
+
+    # ------------------------------------------------------------ taking part
+    def on_request(self, _peer: str, message: DigestRequest) -> None:
+        """A round was opened: take a digest at its entry."""
+        core, name = self._core, (message.term, message.round)
+        if self._digester is None or (self._due is not None and name <= self._due):
+            return
+        if self._due in self._rounds:
+            self._decide(self._rounds[self._due], is_over=True)
+        self._last_began = core.monotonic()
+        self._round(name, message.index)
+        self._due, self.due_index = name, message.index
+        if core.applied == message.index:
+            self.take_digest()
+
+    def take_digest(self) -> None:
+        """The state machine stands at :attr:`due_index`."""
+        self.due_index = 0
+        if self._digester is not None and not self._digester.running and not self._core.apply_paused:
+            self._own = self._due
+            self._digester.start()
+
+    def on_report(self, peer: str, message: DigestReport) -> None:
+        """The digest of a member, which may arrive before the request does."""
+        one = self._round((message.term, message.round), message.index)
+        one.digests[peer] = message.digest
+        if message.copied:
+            one.copies.add(peer)
+        self._decide(one, is_over=False)
+
+    def _round(self, name: tuple[int, int], index: int) -> _Round:
+        one = self._rounds.setdefault(name, _Round(index))
+        if len(self._rounds) > ROUNDS_KEPT:
+            del self._rounds[min(self._rounds)]
+        return one
+
+    # ------------------------------------------------------------ counting
+    def _decide(self, one: _Round, *, is_over: bool) -> None:
+        core = self._core
+        votes = Counter(one.digests[voter] for voter in core.voters if voter in one.digests)
+        right = next((digest for digest, count in votes.items() if 2 * count > len(core.voters)), None)
+        witnesses = Counter(one.digests[voter] for voter in core.voters if voter in one.digests.keys() - one.copies)
+        if right is not None and all(count < witnesses[right] for other, count in witnesses.items() if other != right):
+            is_confirmed = witnesses[right] > 1 or votes[right] == len(core.voters)
+            if is_confirmed and core.node_id in one.copies and one.digests[core.node_id] == right:
+                self._snapshots.is_unconfirmed_copy = False
+            self._follow_majority(one, right)
+            return
+        awaited = [voter for voter in core.voters if voter == core.node_id or self._takes_part(voter)]
+        if len(votes) > 1 and (is_over or all(voter in one.digests for voter in awaited)):
+            self.unresolved = f"no majority at entry {one.index}: {describe(one.digests)}"
+            if one.copies:
+                self.unresolved += f"; copied from a leader: {' '.join(sorted(one.copies))}"
+            self._conclude(one, "no_majority")
+
+    def _follow_majority(self, one: _Round, right: int) -> None:
+        core, own = self._core, one.digests.get(self._core.node_id)
+        self.unresolved = ""
+        if own == right:
+            if one.outcome in {None, "no_majority"}:
+                self.verified_at = core.monotonic()
+            self._conclude(one, "agreed" if len(set(one.digests.values())) == 1 else "other_diverged")
+            return
+        # A repair of ours follows later rounds, since its sources may have left. Another reason to pause has precedence.
+        if self._repairing or (own is not None and not core.apply_paused):
+            self._repairing = True
+            sources = sorted(member for member, digest in one.digests.items() if digest == right)
+            reason = core.apply_paused or f"its state differs from the majority's at entry {one.index}"
+            self._repair.start(sources, one.index, reason)
+        if own is not None:
+            self._conclude(one, "diverged")
+
+    def _conclude(self, one: _Round, outcome: Outcome) -> None:
+        if outcome != one.outcome:
+            one.outcome = outcome
+            self._core.count(f"digests_{outcome}")
+            self.on_outcome(outcome, one.index, one.digests)
+
+    def _on_repaired(self, _source: str, _index: int) -> None:
+        """Digests of the state that was replaced say nothing about this one."""
+        self._repairing, self._own = False, None
+        self._rounds.clear()
+
+
+def describe(digests: Mapping[str, int]) -> str:
+    """``n1=00ab... n2=...``, by member."""
+    return " ".join(f"{member}={digest:016x}" for member, digest in sorted(digests.items()))

@@ -1,0 +1,28 @@
+"""A digest of all replicated state, computed from the data alone, which replicas compare."""
+
+from __future__ import annotations
+
+import msgspec
+from xxhash import xxh3_64
+
+from raftkv.errors import BadValue
+from raftkv.machine.image import Staging
+from raftkv.machine.machine import StateMachine
+from raftkv.store.digest import scan
+
+
+def full_digest(machine: StateMachine) -> tuple[int, list[BadValue]]:
+    """64 bits that stand for everything that a snapshot holds, and the values that could not be digested.
+
+    It reads every value and trusts no cached digest or running sum, so it belongs in a forked child.
+    """
+    header = Staging()
+    header.feed(next(machine.dump()))
+    assert header.state is not None
+    # The format version, the round and the order of the parts depend on the writer, not on the log.
+    parts = dict(sorted(header.state.parts.items()))
+    state = msgspec.structs.replace(header.state, version=0, audit_round=0, parts=parts)
+    digest = xxh3_64(msgspec.msgpack.encode(state))
+    bad: list[BadValue] = []
+    digest.update(scan(machine.keyspace, bad))
+    return digest.intdigest(), bad

@@ -1,0 +1,40 @@
+"""RAFT.VERIFY and RAFT.REPAIR: compare the replicas now, and choose among them when no majority agrees."""
+
+from __future__ import annotations
+
+from raftkv.commands.registry import Argv, command
+from raftkv.protocol.replies import OK, Reply
+from raftkv.server.context import ServerContext
+
+_SINCE = "raftkv 0.1.0"
+
+
+@command(
+    "RAFT.VERIFY",
+    arity=1,
+    flags="admin noscript no_multi",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    summary="At the leader: start a comparison of all data of the replicas. A minority that differs is repaired.",
+    complexity="O(N) with N the number of keys, in a child process of every member",
+)
+def raft_verify(context: ServerContext, _argv: Argv) -> Reply:
+    context.node.integrity.verify()
+    return OK
+
+
+@command(
+    "RAFT.REPAIR",
+    arity=2,
+    flags="admin noscript no_multi",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="node-id",
+    summary="Start to replace the state of this node with that of another member; its old snapshots are kept.",
+    complexity="O(N) with N the number of keys",
+)
+def raft_repair(context: ServerContext, argv: Argv) -> Reply:
+    context.node.integrity.repair_from(argv[1].decode("utf-8", "replace"))
+    return OK

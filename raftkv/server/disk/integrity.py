@@ -1,0 +1,121 @@
+"""Runs the digest comparisons of a node and reports what is wrong with its data: divergence, and bad values.
+
+A bad value is one that a bug has left in a form that cannot be digested or written to a snapshot. It stops neither apply
+nor the comparisons. Snapshots fail, loudly, until its key is deleted: one without the key would silently lose data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final, Literal, TypeAlias
+
+from raftkv.consensus.fork import ForkedDigester
+from raftkv.consensus.replica import Replica
+from raftkv.consensus.verification import Outcome, describe
+from raftkv.errors import BadValue, BadValuesError, CommandError, NodeStoppedError
+from raftkv.machine.full_digest import full_digest
+from raftkv.machine.machine import StateMachine
+from raftkv.replicator import Report
+
+Finder: TypeAlias = Literal["digest", "snapshot"]
+
+_EVENTS: Final[Mapping[Outcome, str]] = {
+    "diverged": "this replica has diverged from the majority; it is repaired from a snapshot",
+    "other_diverged": "another replica has diverged from the majority; it repairs itself",
+    "no_majority": "the replicas have diverged and no majority agrees; start missing voters, or choose with RAFT.REPAIR",
+}
+
+
+class Integrity:
+    """Joins the replica's verifier to the state machine, and keeps its findings for logs, status and metrics."""
+
+    def __init__(self, replica: Replica, machine: StateMachine, takes_part: Callable[[str], bool], log: Report) -> None:
+        """``takes_part`` says whether a member is connected and runs a release that compares and repairs."""
+        self._replica = replica
+        self._machine = machine
+        self._takes_part = takes_part
+        self._log = log
+        self._bad: dict[Finder, list[BadValue]] = {"digest": [], "snapshot": []}
+        self._digester = ForkedDigester(
+            lambda: full_digest(machine), lambda values: self._note("digest", values), self._on_digest_failure
+        )
+        replica.verifier.enable(self._digester, machine.audit.interval, takes_part)
+        replica.verifier.on_outcome = self._on_outcome
+        machine.audit.on_mismatch = self._on_window_mismatch
+
+    # ------------------------------------------------------------ findings
+    def _on_outcome(self, outcome: Outcome, index: int, digests: Mapping[str, int]) -> None:
+        if outcome != "agreed":
+            self._log.error(_EVENTS[outcome], index=index, digests=describe(digests))
+
+    def _on_window_mismatch(self, index: int) -> None:
+        self._replica.core.count("digest_windows_differed")
+        self._log.error("this replica and the leader diverged; a comparison of all replicas decides", index=index)
+
+    def _on_digest_failure(self, reason: str) -> None:
+        self._replica.core.count("digests_failed")
+        self._log.warning("the digest could not be computed, and will be tried again", reason=reason)
+
+    def on_snapshot(self, _index: int, size_bytes: int, _seconds: float) -> None:
+        """A snapshot was written, or failed (size 0)."""
+        error = self._replica.snapshots.error
+        if size_bytes:
+            self._note("snapshot", [])
+        elif isinstance(error, BadValuesError):
+            self._note("snapshot", error.values)
+
+    def _note(self, finder: Finder, values: list[BadValue]) -> None:
+        for one in values:
+            if one not in self._bad[finder]:
+                self._log.error(f"a value cannot be put into a {finder}; delete its key", value=str(one))
+        self._bad[finder] = values
+
+    # ------------------------------------------------------------ status
+    @property
+    def bad_values(self) -> list[str]:
+        """The keys that were found bad and still exist, each with its database and the error."""
+        databases = self._machine.keyspace.databases
+        found = {(one.database, one.key): one for values in self._bad.values() for one in values}
+        return [str(one) for one in found.values() if one.is_cut or databases[one.database].raw(one.key) is not None]
+
+    @property
+    def unresolved(self) -> str:
+        """Which voters disagree without a majority; empty when none do."""
+        return self._replica.verifier.unresolved
+
+    @property
+    def repairing(self) -> bool:
+        """Whether this node waits for a snapshot that replaces its state."""
+        return self._replica.state_repair.active
+
+    @property
+    def verified_age_s(self) -> float:
+        """Seconds since this replica last agreed with a majority, or since its start."""
+        return self._replica.core.monotonic() - self._replica.verifier.verified_at
+
+    @property
+    def digest_cpu_s(self) -> float:
+        """Processor time of the last digest."""
+        return self._digester.cpu_s
+
+    # ------------------------------------------------------------ operator commands
+    def verify(self) -> None:
+        """Compare the replicas now. Raises CommandError on a node that does not lead, or is still digesting."""
+        if not self._replica.core.is_leader:
+            raise CommandError("only the leader starts a comparison; nothing was done, ask the leader")
+        if self._digester.running:
+            raise CommandError("a comparison is in progress; nothing was done, try again", code="TRYAGAIN")
+        self._replica.verifier.open_round()
+
+    def repair_from(self, source: str) -> None:
+        """Replace this node's state with that of ``source``. Raises RaftKVError when that cannot begin."""
+        core = self._replica.core
+        if core.halted:
+            raise NodeStoppedError(core.halted)
+        if source not in core.others:
+            others = ", ".join(core.others) or "there is none"
+            raise CommandError(f"the source must be another member ({others}); nothing was done")
+        if not self._takes_part(source):
+            raise CommandError(f"{source} is not connected or runs an older release; nothing was done")
+        self._log.warning("state repair requested by an operator", source=source)
+        self._replica.state_repair.start([source], core.committed, f"an operator has it repaired from {source}")

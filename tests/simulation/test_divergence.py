@@ -1,0 +1,218 @@
+"""Replicas compare their digests: the majority wins, the minority is repaired, and no node halts."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.sim.divergence import DivergingWorld
+from chaos.sim.profiles import PROFILES
+from chaos.sim.world import judged, pinned
+from raftkv.consensus.verification import CPU_SHARE, PERIOD_S, RETRY_S, DigestVerifier
+from raftkv.machine.sessions import Session
+from tests.simulation.repair_group import Cluster
+
+RARELY = 1_000_000
+
+
+@pytest.fixture
+def make():
+    def make(nodes=3, interval=RARELY, **profile):
+        group = Cluster(1, nodes, interval, **profile)
+        group.write(10)
+        group.settle()
+        return group
+
+    with pinned():
+        yield make
+
+
+def compare(group):
+    """Open a round, and let it and the repairs that follow from it end."""
+    group.leader().call(group.leader().replica.verifier.open_round)
+    group.run(1.5)
+
+
+def repairs(group):
+    counts = {one.id: one.replica.core.counters.get("state_repairs_completed") for one in group.members.values()}
+    return {node: count for node, count in counts.items() if count}
+
+
+def conflicts(group):
+    return [one.id for one in group.members.values() if one.up and one.replica.verifier.unresolved]
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_the_majority_wins_in_an_idle_cluster(make, role):
+    group = make()
+    victim = group.leader() if role == "leader" else group.followers()[0]
+    victim.machine.digest()  # the cached digests hide what follows
+    group.corrupt(victim)
+    last = victim.log.last_index
+    group.until(lambda: repairs(group), RETRY_S + 2)
+    group.check()
+    assert repairs(group) == {victim.id: 1}
+    assert victim.outcomes == ["diverged"]
+    assert all("other_diverged" in one.outcomes for one in group.members.values() if one is not victim)
+    assert victim.log.last_index <= last + 1, "a comparison writes nothing to the log; a new leader adds one entry"
+
+
+def test_two_of_five_are_repaired_while_writes_go_on(make):
+    group = make(5, interval=20)
+    victims = [group.leader(), group.followers()[0]]
+    for victim in victims:
+        group.corrupt(victim, value=victim.id.encode())
+    deadline = group.scheduler.now + RETRY_S / 2
+    while len(repairs(group)) < 2:
+        assert group.scheduler.now < deadline, "digest_interval has no effect"
+        group.submit()
+        group.run(0.02)
+    group.check()
+    assert repairs(group) == {victim.id: 1 for victim in victims}
+
+
+def test_state_besides_the_keys_is_compared(make):
+    group = make()
+    victim = group.followers()[0]
+    victim.machine.sessions.by_id[bytes(16)] = Session(10**12, 0)
+    compare(group)
+    assert (repairs(group), victim.machine.sessions.by_id.get(bytes(16))) == ({victim.id: 1}, None)
+
+
+def test_an_idle_cluster_is_compared_again_within_ten_minutes(make):
+    group = make(2)
+    compare(group)
+    leader = group.leader()
+    group.run(PERIOD_S - 5)
+    assert leader.outcomes == ["agreed"]
+    group.run(5)
+    assert leader.outcomes == ["agreed"] * 2
+    assert PERIOD_S < 600
+
+
+def test_digest_interval_yields_to_the_processor_budget(make):
+    group = make(interval=1)
+    leader = group.leader()
+    leader.replica.verifier._digester.cpu_s = 5 * CPU_SHARE
+    for _ in range(110):
+        group.submit()
+        group.run(0.1)
+    assert leader.outcomes == ["agreed"] * 2
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_without_a_majority_nothing_is_overwritten_until_an_operator_chooses(make, nodes):
+    group = make(nodes)
+    right, wrong = group.followers()[0], [group.leader(), *group.followers()[1:]]
+    for member in wrong:
+        group.corrupt(member, value=member.id.encode())
+    compare(group)
+    group.write(3)
+    assert (conflicts(group), repairs(group), len(group.acknowledged)) == (group.ids, {}, 13)
+    wrong[0].call(wrong[0].replica.state_repair.start, [right.id], 0, "an operator chose")
+    group.until(lambda: not conflicts(group) and len(repairs(group)) == len(wrong))
+    group.check()
+
+
+def test_a_voter_that_comes_back_decides(make):
+    group = make()
+    victim, absent = group.leader(), group.followers()[0]
+    group.end(absent)
+    group.corrupt(victim)
+    compare(group)
+    assert (len(conflicts(group)), repairs(group)) == (2, {})
+    absent.start()
+    group.until(lambda: repairs(group))
+    group.check()
+    assert (conflicts(group), repairs(group)) == ([], {victim.id: 1})
+
+
+def behind_the_log(make):
+    group = make(snapshot_entries=10, retain_bytes=0, segment_bytes=8192)
+    absent = group.followers()[0]
+    group.end(absent)
+    return group, absent
+
+
+def test_a_copy_of_a_diverged_leader_does_not_outvote_the_last_good_replica(make):
+    group, absent = behind_the_log(make)
+    good = next(one for one in group.followers() if one.up)
+    group.corrupt(group.leader())
+    group.write(250)
+    absent.start()
+    group.run(3.0)  # until all links are dialled again
+    group.settle()
+    assert group.get(absent) == b"wrong"
+    compare(group)
+    assert (conflicts(group), repairs(group), group.get(good)) == (group.ids, {}, b"value:1")
+    assert f"copied from a leader: {absent.id}" in good.replica.verifier.unresolved
+
+
+def test_a_copy_counts_once_it_was_confirmed(make):
+    group, absent = behind_the_log(make)
+    group.write(250)
+    absent.start()
+    group.run(3.0)  # until all links are dialled again
+    group.settle()
+    assert absent.replica.snapshots.is_unconfirmed_copy
+    compare(group)
+    victim = group.leader()
+    group.corrupt(victim)
+    compare(group)
+    assert repairs(group) == {victim.id: 1}
+
+
+def test_a_leader_under_repair_gives_its_snapshot_to_no_follower(make):
+    group, absent = behind_the_log(make)
+    leader, good = group.leader(), next(one for one in group.followers() if one.up)
+    group.corrupt(leader)
+    group.write(250)
+    good.snapshot_s = lambda: 2.0
+    group.write(1)
+    leader.call(leader.replica.state_repair.start, [good.id], 0, "diverged")
+    absent.start()
+    group.check()
+
+
+def test_members_of_an_older_release_are_sent_nothing(make):
+    group = make()
+    old, received = group.followers()[0], []
+    for member in group.members.values():
+        member.replica.verifier._takes_part = lambda peer: peer != old.id
+    receive = old.replica.receive
+    old.replica.receive = lambda peer, message: (received.append(type(message).__name__), receive(peer, message))
+    compare(group)
+    assert group.leader().outcomes == ["agreed"]
+    assert received
+    assert not [name for name in received if name.startswith(("Digest", "Repair"))]
+
+
+def run(seed, profile, nodes=3, *, diverges=True):
+    weather = PROFILES[profile]
+    return judged(lambda: DivergingWorld(seed, weather, nodes, diverges=diverges), 0, pinned(weather.chunk_bytes))
+
+
+@pytest.mark.parametrize("profile", ["partitions", "unruly", "crashes", "snapshots", "transfers", "storm"])
+def test_divergence_amid_faults_ends_in_equal_replicas_and_loses_no_write(profile):
+    results = [run(seed, profile, nodes) for seed, nodes in ((1, 3), (2, 5))]
+    assert [one.violation for one in results] == ["", ""]
+    assert sum(one.guards["state_repairs_completed"] for one in results)
+
+
+@pytest.mark.parametrize("profile", ["snapshots", "waiting"])
+def test_equal_replicas_with_different_pasts_are_never_taken_for_different(profile):
+    result = run(1, profile, diverges=False)
+    assert not result.violation
+    assert result.guards["digests_agreed"]
+
+
+def test_the_simulation_notices_when_nothing_is_repaired(monkeypatch):
+    monkeypatch.setattr(DigestVerifier, "open_round", lambda _self: None)
+    assert "was not repaired" in run(1, "clocks").violation
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("diverges", [False, True])
+@pytest.mark.parametrize("profile", PROFILES)
+def test_every_profile(profile, diverges):
+    for seed in range(1, 5):
+        assert not run(seed, profile, 3 if seed % 4 else 5, diverges=diverges).violation, seed
