@@ -45,7 +45,7 @@ def _fault(world: EventualWorld, rng: Random) -> None:
                 world.sever(name, peer)
 
 
-def _digests(store: Store) -> dict[int, bytes]:
+def _digests(store: Store) -> dict[int, bytes | None]:
     return {shard: store.digest(shard) for shard in range(SHARDS) if store.seen[shard]}
 
 

@@ -62,6 +62,8 @@ class RaftNode:
     """Called once, after the replica has stopped because its log cannot be written."""
     _told_commit = 0
     """Commit index that every follower that can hear was told."""
+    _told_attempt = 0.0
+    _tick_scheduled = _reads_scheduled = _stopped = False
 
     def __init__(
         self,
@@ -127,13 +129,10 @@ class RaftNode:
         self.on_link: list[Callable[[str, bool], None]] = []
         """Called when the connection to or from another member was made, or ended (False): then answers may be lost."""
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._tick_scheduled = self._reads_scheduled = False
         self._commit_timer: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._snapshot_waiters: deque[Callable[[int, RaftKVError | None], None]] = deque()
         self._reported_halt = self._snapshot_trouble = ""
-        self._told_attempt = 0.0
-        self._stopped = False
         self._pulse_ends = Event()
 
     def _connect(self) -> None:

@@ -154,24 +154,12 @@ class Replica:
         self.reads = ReadIndex(core)
         self.syncing = Syncing(core, self.reads)
         self.snapshots = Snapshots(core, self.replication, self.membership, store, writer, machine, loaded, aside)
-        self.state_repair = StateRepair(core, self.snapshots)
-        self.verifier = DigestVerifier(core, self.snapshots, self.state_repair)
         self.retention = Retention(core, compaction, self.snapshots, self.replication)
         self.transfer = Transfer(core, self.replication, self.reads.lease)
         self.stall = StallGuard(core, self.replication, self.transfer)
         self.pulse = Pulse(core, self.election, self.replication, self.appends)
         self.isolation = Isolation(core, self.replication)
-        self.apply_recovery = ApplyRecovery(
-            core,
-            machine,
-            progress or ApplyProgress(),
-            self.snapshots,
-            self.retention,
-            self.replication,
-            self.transfer,
-            self.state_repair,
-            self.propose,
-        )
+        self._make_recovery(progress or ApplyProgress())
         if late := begins_late(log, covered):
             core.halt(late)
         self._make_engine(journal, snapshot_file if newest else None)
@@ -183,6 +171,22 @@ class Replica:
         self._started = False
         self.leader_changes = 0
         self._handlers = self._make_handlers()
+
+    def _make_recovery(self, progress: ApplyProgress) -> None:
+        """The parts that find and repair a state that is wrong, or that cannot be applied to."""
+        self.state_repair = StateRepair(self.core, self.snapshots)
+        self.verifier = DigestVerifier(self.core, self.snapshots, self.state_repair)
+        self.apply_recovery = ApplyRecovery(
+            self.core,
+            self.machine,
+            progress,
+            self.snapshots,
+            self.retention,
+            self.replication,
+            self.transfer,
+            self.state_repair,
+            self.propose,
+        )
 
     def _make_engine(self, journal: JournalAdapter, snapshot_file: str | None) -> None:
         core, membership = self.core, self.membership

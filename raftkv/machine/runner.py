@@ -96,7 +96,11 @@ class Runner:
     def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         """Run independent commands in the general way. A command's error is its reply."""
         stepper, growth = self.stepper, self.growth
-        if self.serve is None and stepper is None and (growth.ceiling is None or not growth.concerns(context, commands)):
+        if (
+            self.serve is None
+            and stepper is None
+            and (growth.ceiling is None or not growth.concerns(context, commands))
+        ):
             return self.run_together(context, commands)
         replies: list[Reply] = []
         for argv in commands:
