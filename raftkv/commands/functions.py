@@ -5,18 +5,18 @@ https://redis.io/docs/latest/develop/programmability/functions-intro/
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
 
 from raftkv.commands.args import parse_int
+from raftkv.commands.function_index import functions_of, set_libraries
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.json_versions import note_script
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.script_runs import keys_of_script, number_of_keys, runs_of
+from raftkv.commands.script_runs import keys_of_script, number_of_keys
 from raftkv.commands.scripts import check_flush, not_busy
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply, SetReply
-from raftkv.scripting import Program, head_of_library
+from raftkv.scripting import head_of_library
 from raftkv.store.function_dump import dump_functions, load_functions
 from raftkv.store.library import Library
 
@@ -47,60 +47,6 @@ _HELP: Final = [
 ]
 
 
-@dataclass(frozen=True, slots=True)
-class _Function:
-    library: bytes
-    program: Program
-    flags: list[bytes]
-    description: bytes | None
-
-
-def _examined(library: Library, code: bytes) -> tuple[bytes, dict[bytes, _Function]]:
-    """Name and functions of a library. Raises CommandError."""
-    head = head_of_library(code)
-    assert head.name is not None
-    program = Program(head.name, head.body, b"")
-    engine = runs_of(library).engine
-    try:
-        engine.check(program)
-    except CommandError as error:
-        raise CommandError(f"Error compiling function: {error.message}") from None
-    try:
-        rows = engine.examine(program)
-    except CommandError as error:
-        raise CommandError(f"Error registering functions: {error}") from None
-    if not rows:
-        raise CommandError("No functions registered")
-    return head.name, {
-        name: _Function(head.name, Program(name, head.body, name), flags, description)
-        for name, flags, description in rows
-    }
-
-
-def _functions(library: Library) -> dict[bytes, _Function]:
-    """All that can be called."""
-    runs = runs_of(library)
-    if runs.known_libraries is not library.functions:
-        found: dict[bytes, _Function] = {}
-        for code in library.functions.values():
-            found.update(_examined(library, code)[1])
-        runs.functions, runs.known_libraries = found, library.functions
-    return runs.functions
-
-
-def _change(library: Library, libraries: dict[bytes, bytes]) -> None:
-    """Have these, unless two have a function of the same name."""
-    found: dict[bytes, _Function] = {}
-    for code in libraries.values():
-        for name, function in _examined(library, code)[1].items():
-            if name in found:
-                raise CommandError(f"Function {name.decode()} already exists")
-            found[name] = function
-    library.set_functions(libraries)
-    runs = runs_of(library)
-    runs.functions, runs.known_libraries = found, libraries
-
-
 # ------------------------------------------------------------------ calls
 def _linearizable(ctx: Context) -> Library:
     """Functions belong to the whole cluster. Raises CommandError in an eventual database."""
@@ -110,8 +56,7 @@ def _linearizable(ctx: Context) -> Library:
 
 
 def _call(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
-    library = _linearizable(ctx)
-    function = _functions(library).get(argv[1])
+    function = functions_of(_linearizable(ctx), ctx.version).find(argv[1])
     if function is None:
         raise CommandError("Function not found")
     parse_int(argv[2], "Bad number of keys provided")
@@ -119,7 +64,7 @@ def _call(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
     reads = b"no-writes" in function.flags
     if read_only and not reads:
         raise CommandError("Can not execute a script with write flag using *_ro command.")
-    return runs_of(library).run(ctx, function.program, argv, count, function.flags, reads=reads)
+    return function.runs.run(ctx, function.program, argv, count, function.flags, reads=reads)
 
 
 @command(
@@ -153,7 +98,7 @@ def function_load(ctx: Context, argv: Argv) -> Reply:
     if name in library.functions and len(argv) == 3:
         raise CommandError(f"Library '{name.decode()}' already exists")
     others = {one: code for one, code in library.functions.items() if one != name}
-    _change(library, {**others, name: argv[-1]})
+    set_libraries(library, {**others, name: argv[-1]}, ctx.version)
     note_script(ctx, argv[-1])
     return name
 
@@ -204,7 +149,7 @@ def function_list(ctx: Context, argv: Argv) -> Reply:
             continue
         functions: Reply = [
             {b"name": one, b"description": function.description, b"flags": SetReply(function.flags)}
-            for one, function in _functions(library).items()
+            for one, function in functions_of(library, ctx.version).by_name.items()
             if function.library == name
         ]
         entry: Reply = {b"library_name": name, b"engine": b"LUA", b"functions": functions}
@@ -218,7 +163,8 @@ def function_list(ctx: Context, argv: Argv) -> Reply:
 )  # fmt: skip
 def function_stats(ctx: Context, _argv: Argv) -> Reply:
     library = ctx.keyspace.library
-    counts: Reply = {b"libraries_count": len(library.functions), b"functions_count": len(_functions(library))}
+    functions = functions_of(library, ctx.version).by_name
+    counts: Reply = {b"libraries_count": len(library.functions), b"functions_count": len(functions)}
     return {b"running_script": None, b"engines": {b"LUA": counts}}
 
 
@@ -258,7 +204,7 @@ def function_restore(ctx: Context, argv: Argv) -> Reply:
             raise CommandError(f"Library {name.decode()} already exists")
         libraries.pop(name, None)
         libraries[name] = code
-    _change(library, libraries)
+    set_libraries(library, libraries, ctx.version)
     note_script(ctx, b" ".join(libraries.values()))
     return OK
 

@@ -6,7 +6,7 @@ Arity checks, routing, key extraction, COMMAND and its sub-commands, ACL categor
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
@@ -45,6 +45,19 @@ class Caller(Protocol):
         ...
 
 
+class Monitor(Protocol):
+    """This node's clients in MONITOR."""
+
+    @property
+    def clients(self) -> Sized:
+        """Empty when there are none."""
+        ...
+
+    def script_called(self, database: int, argv: Argv) -> None:
+        """Show a command of a script."""
+        ...
+
+
 Refused: TypeAlias = Callable[[bytes, str, bytes], object]
 """Called with the caller of a script, whether a command, a key or a channel was refused to it, and which."""
 Publish: TypeAlias = Callable[[bytes, bytes, bytes], object]
@@ -73,6 +86,7 @@ class Context:
     """Commands that may take memory are refused."""
     native_locks: bool = False
     """EVALSHA knows only the built-in functions of version 1 (:mod:`raftkv.commands.lock_scripts`)."""
+    monitor: Monitor | None = None
 
     @property
     def db(self) -> Database:

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from hashlib import sha1
 from typing import Any, Final, NamedTuple
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.json_versions import knows_documents
-from raftkv.commands.registry import TABLE, Argv, Command, Context
+from raftkv.commands.registry import TABLE, Argv, Command, Context, Monitor
+from raftkv.commands.script_costs import COSTS, DEFAULT_COST, JSON_WORK_STEPS, PUBLISH_STEPS, Cost, Run, size_of
+from raftkv.documents.work import metered
 from raftkv.errors import CommandError, OutOfMemoryError
 from raftkv.protocol.replies import OK, Reply
-from raftkv.scripting import SEED, Engine, Program, head_of_script
+from raftkv.scripting import SEED, Engine, EngineV3, Program, head_of_script
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.library import Library
+from raftkv.versions import V4
 
 PROGRAMS_MAX: Final = 1000
 _FEW: Final = {b"%d" % count: count for count in range(10)}
@@ -39,13 +42,15 @@ def digest_of(text: bytes) -> bytes:
 
 
 class ScriptRuns:
-    """Of one library: runs its scripts."""
+    """Runs the scripts of one library, with the interpreter of one range of cluster versions."""
 
-    def __init__(self) -> None:
-        self.engine = Engine(self._call, self._may, _say)
+    def __init__(self, *, legacy: bool) -> None:
+        """``legacy`` is for entries below cluster version 4."""
+        self.legacy = legacy
+        self.engine: Engine | EngineV3 = (EngineV3 if legacy else Engine)(self._call, self._may, _say)
         self._scripts: dict[bytes, Script] = {}
         self._direct = {
-            name: (one.function, one.arity, one.write)
+            name: (one.function, one.arity, one.write, self._cost_of(name))
             for name, one in TABLE.items()
             if one.scope == "data" and not one.subcommands and "noscript" not in one.flags and one.group != "json"
         }
@@ -53,9 +58,16 @@ class ScriptRuns:
         self._ctx = Context(Keyspace())
         """Of the script that runs."""
         self._reads = False
-        self.functions: dict[bytes, Any] = {}
-        """Functions by name, as :mod:`raftkv.commands.functions` has found them in ``known_libraries``."""
-        self.known_libraries: dict[bytes, bytes] | None = None
+        self._monitor: Monitor | None = None
+        self._time_us = 0
+        """What TIME answers the script that runs; 0 until it asks."""
+        self._local_time_us = 0
+        """The last time given to a script outside the log."""
+        self.functions: Any = None
+        """The index that :mod:`raftkv.commands.functions` keeps of the loaded functions."""
+
+    def _cost_of(self, name: bytes) -> Cost | None:
+        return None if self.legacy else COSTS.get(name.upper(), DEFAULT_COST)
 
     def script(self, text: bytes) -> Script:
         """What a text is. Raises CommandError when it is no script."""
@@ -81,7 +93,8 @@ class ScriptRuns:
             if not reads and b"allow-oom" not in flags:
                 raise OutOfMemoryError
             ctx.full = False
-        self._ctx, self._reads = ctx, reads
+        self._ctx, self._reads, self._time_us = ctx, reads, 0
+        self._monitor = ctx.monitor if ctx.monitor is not None and ctx.monitor.clients else None
         try:
             return self.engine.run(program, argv[3:], count)
         finally:
@@ -92,18 +105,25 @@ class ScriptRuns:
         ctx = self._ctx
         if ctx.caller is not None and argv[0] != SEED:
             ctx.caller.check(ctx, _declared(argv), argv)
+        if self._monitor is not None and argv[0] != SEED:
+            self._monitor.script_called(ctx.db_index, argv)
         found = self._direct.get(argv[0])
         if found is None:
             special = _SPECIAL.get(argv[0].upper())
             if special is not None:
                 if special is _publish and self._reads:
                     raise CommandError(WRITES_REFUSED)
+                if special is _time and not self.legacy:
+                    _exactly(argv, 1, 1)
+                    return [b"%d" % part for part in divmod(self._time_us or self._next_time_us(), 1_000_000)]
+                if special is _publish and isinstance(self.engine, Engine):
+                    self.engine.charge(PUBLISH_STEPS)
                 return special(ctx, argv)
             if _is_too_new(ctx, argv[0]):
                 raise CommandError("Unknown Redis command called from script")
             command = _find(argv)
-            found = command.function, command.arity, command.write
-        function, arity, writes = found
+            found = command.function, command.arity, command.write, self._cost_of(argv[0])
+        function, arity, writes, cost = found
         count = len(argv)
         if (count != arity) if arity >= 0 else (count < -arity):
             raise CommandError("Wrong number of args calling Redis command from script")
@@ -113,7 +133,32 @@ class ScriptRuns:
             if "denyoom" in _find(argv).flags:
                 raise OutOfMemoryError
             ctx.full = False  # as in Redis: a script that has begun to write is not stopped halfway
+        if cost is not None:
+            return self._call_and_charge(function, argv, cost)
         return function(ctx, argv) if ctx.gate is None else ctx.gate.run(ctx, (argv,))[0]
+
+    def _call_and_charge(self, function: Callable[[Context, Argv], Reply], argv: Argv, cost: Cost) -> Reply:
+        ctx = self._ctx
+        size_before = size_of(ctx.db, argv[1]) if len(argv) > 1 else 0
+        if cost is DEFAULT_COST:
+            with metered() as works:
+                reply = _reply_of(function, ctx, argv)
+            steps = JSON_WORK_STEPS * sum(work.spent for work in works)
+        else:
+            reply, steps = _reply_of(function, ctx, argv), 0
+        assert isinstance(self.engine, Engine)
+        self.engine.charge(steps + cost(Run(ctx.db, argv, reply, size_before)))
+        return reply
+
+    def _next_time_us(self) -> int:
+        """A time later than that of any script before. Scripts outside the log must leave the replicated clock alone."""
+        keyspace = self._ctx.keyspace
+        self._time_us = max(keyspace.now_ms * 1000, keyspace.library.time_us + 1)
+        if keyspace.local:
+            self._time_us = self._local_time_us = max(self._time_us, self._local_time_us + 1)
+        else:
+            keyspace.library.time_us = self._time_us
+        return self._time_us
 
     def _may(self, argv: Argv) -> int | None:
         """`redis.acl_check_cmd`: 1 or 0; None for what is no command."""
@@ -126,12 +171,20 @@ class ScriptRuns:
             return 0
 
 
-def runs_of(library: Library) -> ScriptRuns:
-    """Whatever runs the scripts of a library."""
-    if library.runtime is None:
-        library.runtime = ScriptRuns()
-    found: ScriptRuns = library.runtime
-    return found
+def _reply_of(function: Callable[[Context, Argv], Reply], ctx: Context, argv: Argv) -> Reply:
+    try:
+        return function(ctx, argv) if ctx.gate is None else ctx.gate.run(ctx, (argv,))[0]
+    except CommandError as error:
+        return error.with_traceback(None)
+
+
+def runs_of(library: Library, version: int) -> ScriptRuns:
+    """What runs the scripts of a library in entries of ``version``. Each interpreter is created when first needed."""
+    legacy = version < V4
+    runs: ScriptRuns | None = library.runtimes.get(legacy)
+    if runs is None:
+        runs = library.runtimes[legacy] = ScriptRuns(legacy=legacy)
+    return runs
 
 
 def number_of_keys(argv: Argv) -> int:
@@ -261,7 +314,7 @@ _SPECIAL: Final = {
     b"ECHO": _echo,
     SEED: _seed,
 }
-"""Commands of a connection or a node that mean something in a script. The time is the log entry's."""
+"""Commands of a connection or a node that mean something in a script. ``_time`` is TIME below cluster version 4."""
 STAND_INS: Final = {
     name.encode(): Command(name, _SPECIAL[name.encode()], -1, frozenset(flags.split()), (0, 0, 0), group, "", "")
     for names, flags, group in (

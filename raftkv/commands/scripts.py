@@ -62,7 +62,7 @@ def _reads(script: Script, *, read_only: bool) -> bool:
 def eval_(ctx: Context, argv: Argv) -> Reply:
     count = number_of_keys(argv)
     library = ctx.keyspace.library
-    runs = runs_of(library)
+    runs = runs_of(library, ctx.version)
     script = runs.script(argv[1])
     if script.program.digest not in library.scripts:
         library.pass_by(script.program.digest, argv[1])
@@ -77,7 +77,7 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
 )  # fmt: skip
 def eval_ro(ctx: Context, argv: Argv) -> Reply:
     count = number_of_keys(argv)
-    runs = runs_of(ctx.keyspace.library)
+    runs = runs_of(ctx.keyspace.library, ctx.version)
     script = runs.script(argv[1])
     return runs.run(ctx, script.program, argv, count, script.flags, reads=_reads(script, read_only=True))
 
@@ -92,7 +92,7 @@ def _run_known(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
     text = library.scripts.get(name) or library.scripts.get(name.lower()) or LOCK_SCRIPTS.get(name.lower())
     if text is None:
         raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
-    runs = runs_of(library)
+    runs = runs_of(library, ctx.version)
     script = runs.script(text)
     return runs.run(ctx, script.program, argv, count, script.flags, reads=_reads(script, read_only=read_only))
 
@@ -124,7 +124,7 @@ def script_load(ctx: Context, argv: Argv) -> Reply:
     if ctx.native_locks and not is_built_in(name):
         raise CommandError("scripting is not supported yet: only the scripts of redis-py's Lock are known")
     if ctx.version > 1:
-        runs_of(library).script(argv[2])
+        runs_of(library, ctx.version).script(argv[2])
         library.load(name, argv[2])
         note_script(ctx, argv[2])
     return name

@@ -4,6 +4,9 @@ point: so steps are counted, not timed. What a step is belongs to the meaning of
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Final
 
 from raftkv.errors import CommandError
@@ -23,6 +26,13 @@ class Work:
         self.left = steps
         self.patterns: set[str] = set()
         """Regular expressions that it has paid for, whether this node had to compile them or not."""
+        if steps == STEPS_MAX and (works := _METERED.get()) is not None:
+            works.append(self)
+
+    @property
+    def spent(self) -> int:
+        """The steps taken of a command's limit."""
+        return int(STEPS_MAX - max(self.left, 0))
 
     def spend(self, steps: int) -> None:
         """Raises CommandError when there are not so many."""
@@ -32,3 +42,17 @@ class Work:
                 f"this takes more than {STEPS_MAX} steps, the most for one JSON command; nothing was changed. "
                 "Use a narrower path or, in JSON.FIND, an index or a LIMIT"
             )
+
+
+_METERED: Final[ContextVar[list[Work] | None]] = ContextVar("metered", default=None)
+
+
+@contextmanager
+def metered() -> Iterator[list[Work]]:
+    """Collects the work of the commands that run inside, so that a script can be charged for it."""
+    works: list[Work] = []
+    token = _METERED.set(works)
+    try:
+        yield works
+    finally:
+        _METERED.reset(token)

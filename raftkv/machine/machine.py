@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 import raftkv.access.scripts
 import raftkv.commands  # noqa: F401 -- both fill the table
 from raftkv.commands.args import parse_int
-from raftkv.commands.registry import Argv, Context, Publish, Refused
+from raftkv.commands.registry import Argv, Context, Monitor, Publish, Refused
 from raftkv.errors import HOUSEKEEPING, ApplyFailedError, CommandError, InvariantError, Position
 from raftkv.fast import scan
 from raftkv.machine.alarms import Alarm, Alarms, check
@@ -49,6 +49,7 @@ from raftkv.machine.parts import Part, addressed
 from raftkv.machine.quarantine import QUARANTINE, Quarantine
 from raftkv.machine.receipts import RECEIPTS, Receipts
 from raftkv.machine.runner import Observer, Runner
+from raftkv.machine.script_clock import SCRIPT_CLOCK, ScriptClock
 from raftkv.machine.sessions import Session, Sessions
 from raftkv.machine.stepper import HOUSEKEEPING_COMMAND, Stepper
 from raftkv.machine.users import USERS, Users
@@ -111,9 +112,11 @@ class StateMachine:
         self.publish: Publish | None = None
         """Tells this node's subscribers what scripts publish: every node runs them."""
         self.refused: Refused | None = None
+        self.monitor: Monitor | None = None
         self.users = Users()
         self.memory = Memory(self.runner)
         self.parts: dict[bytes, Part] = {USERS: self.users, MEMORY: self.memory}
+        self.parts[SCRIPT_CLOCK] = ScriptClock(self.keyspace)
         self.parts[QUARANTINE] = self.quarantine = Quarantine()
         self._answers_all = answers_all
         self.parts[RECEIPTS] = self.receipts = Receipts(self._run_transaction)
@@ -216,7 +219,7 @@ class StateMachine:
         answers = self._answers_all or bool(self._prepared)
         gate = None if self.refusal is None and not runner.observers else runner
         context = Context(self.keyspace, 0, self.index, None, gate, entry[1], self.publish, self.refused)
-        context.full = runner.full
+        context.full, context.monitor = runner.full, self.monitor
         context.native_locks = self.native_locks and self.cluster_version == V1
         if runner.serve is not None and keeps_house:
             runner.serve(context)  # whose key has expired
@@ -415,9 +418,8 @@ class StateMachine:
         self.keyspace.now_ms = max(self.stamp_ms, now_ms)
         self.keyspace.met_ms = 0
         self.keyspace.local = True
-        return Context(
-            self.keyspace, 0, self.index, rng, None if self.refusal is None else self.runner, refused=self.refused
-        )
+        gate = None if self.refusal is None else self.runner
+        return Context(self.keyspace, 0, self.index, rng, gate, refused=self.refused, monitor=self.monitor)
 
     def run(self, context: Context, database: int, commands: Sequence[Argv]) -> list[Reply]:
         """Run commands that do not write, on the state as it is."""

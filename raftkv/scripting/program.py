@@ -13,6 +13,8 @@ May = Callable[[list[bytes]], int | None]
 """Whether the script's user may run a command: 1 or 0, and None if there is no such command."""
 Log = Callable[[int, bytes], None]
 """Receives the level (Redis' 0 to 3) and the text of ``redis.log``."""
+Declaration = tuple[bytes, list[bytes], bytes | None]
+"""Name, flags and description of a function of a library."""
 
 SEED: Final = b"\0SEED"
 """A pseudo-command that returns the seed of ``math.random``."""

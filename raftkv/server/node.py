@@ -190,7 +190,7 @@ class ServerNode:
         self._versions = self._proposer.versions = ClusterVersion(raft, machine, self.log)
         self.forwarder.forwardable = self._versions.forwardable
         raft.on_link.append(Lineage(raft, machine, self._directory.path, self.log).on_link)
-        machine.refused = self.guard.refused_in_script
+        machine.refused, machine.monitor = self.guard.refused_in_script, self.account.monitors
         metrics.raft_events = raft.replica.core.counters
         raft.replica.on_applied = self._on_applied
         raft.replica.apply_recovery.on_failure = self._on_apply_failure

@@ -33,8 +33,9 @@ class Library:
         "_passing_bytes",
         "_sum",
         "functions",
-        "runtime",
+        "runtimes",
         "scripts",
+        "time_us",
     )
 
     def __init__(self) -> None:
@@ -42,8 +43,10 @@ class Library:
         """By the SHA-1 of the text, in hexadecimal."""
         self.functions: dict[bytes, bytes] = {}
         """Libraries of functions, by name. Replace it as a whole: :meth:`set_functions`."""
-        self.runtime: Any = None
-        """Whatever runs them keeps here what it has made of them. Not replicated."""
+        self.time_us = 0
+        """The last time that TIME gave a script. Replicated by :mod:`raftkv.machine.script_clock`."""
+        self.runtimes: dict[bool, Any] = {}
+        """The interpreters, with what they have compiled (:func:`raftkv.commands.script_runs.runs_of`). Not replicated."""
         self._passing: dict[bytes, None] = {}
         self._passing_bytes = 0
         self._sum = self._functions_sum = 0

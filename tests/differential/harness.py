@@ -19,7 +19,7 @@ import raftkv.commands  # noqa: F401 -- fills the table
 from raftkv.commands.args import format_float
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import RaftKVError
-from raftkv.protocol.replies import NIL_ARRAY, BigNumber, Coordinate, Named, Pairs, SetReply, Verbatim
+from raftkv.protocol.replies import NIL_ARRAY, BigNumber, ByProtocol, Coordinate, Named, Pairs, SetReply, Verbatim
 from raftkv.store.digest import StateDigest, digest_of
 from raftkv.store.dump import dump, load
 from raftkv.store.keyspace import Keyspace, type_name
@@ -139,6 +139,8 @@ def see(reply: Any, proto: int) -> Seen:
 
 
 def _see_container(reply: Any, proto: int) -> Seen:
+    if isinstance(reply, ByProtocol):
+        return see(reply.resp2 if proto == 2 else reply.resp3, proto)
     if isinstance(reply, dict):
         pairs = [(see(key, proto), see(value, proto)) for key, value in reply.items()]
         return ("map", pairs) if proto == 3 else ("array", [one for pair in pairs for one in pair])

@@ -66,3 +66,19 @@ def test_a_long_script_does_not_cost_the_leader_its_place(cluster: Cluster) -> N
     assert nodes[cluster.follower()].get("done") == "1"
     assert cluster.status(leader, "term") == term
     cluster.wait_converged(within_s=120)
+
+
+def test_monitor_shows_a_script_and_then_its_commands(shared_cluster: Cluster) -> None:
+    port = shared_cluster.ports[shared_cluster.leader()]
+    script, read = "return redis.call('INCR', 'shown')", "return redis.call('GET', 'shown')"
+    with redis.Redis(port=port, socket_timeout=60) as client, client.monitor() as monitor:
+        client.eval(script, 0)
+        client.eval_ro(read, 0)
+        client.pipeline(transaction=True).eval(script, 0).execute()
+        client.echo("end")
+        lines = []
+        while (line := monitor.next_command())["command"] != "ECHO end":
+            if "shown" in line["command"]:
+                lines.append((line["client_type"], line["command"]))
+    written = [("tcp", f"EVAL {script} 0"), ("lua", "INCR shown")]
+    assert lines == [*written, ("tcp", f"EVAL_RO {read} 0"), ("lua", "GET shown"), *written]

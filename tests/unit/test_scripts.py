@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from hashlib import sha1
+from random import Random
 from typing import Any
 
 import pytest
 from redis.lock import Lock
 
-import raftkv.commands  # noqa: F401 -- fills the table
+from raftkv.commands import script_runs
 from raftkv.commands.lock_scripts import LOCK_SCRIPTS
-from raftkv.commands.registry import Context, lookup
-from raftkv.errors import CommandError
-from raftkv.machine.batch import header, plain
+from raftkv.commands.registry import TABLE, Context, lookup
+from raftkv.commands.script_costs import COSTS
+from raftkv.errors import ApplyFailedError, CommandError
 from raftkv.machine.events import Events
-from raftkv.machine.machine import StateMachine
-from raftkv.protocol.encoder import encode_command
-from raftkv.scripting.v3 import engine
+from raftkv.protocol.encoder import encode
+from raftkv.scripting import engine
 from raftkv.server.commands.connection import REDIS_VERSION
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.library import PASSING_MAX
+from raftkv.versions import LATEST, V1, V2
+from tests.unit.script_replica import Replica
 
 TEXTS = (Lock.LUA_RELEASE_SCRIPT, Lock.LUA_EXTEND_SCRIPT, Lock.LUA_REACQUIRE_SCRIPT)
 LIBRARY = """#!lua name=lib
@@ -27,24 +30,9 @@ local calls = 0
 redis.register_function('count', function(keys) calls = calls + 1 redis.call('INCR', keys[1]) return calls end)"""
 
 
-class Replica:
-    """A state machine that is sent commands, an entry each."""
-
-    def __init__(self) -> None:
-        self.machine = StateMachine()
-
-    def run(self, *words: str | int | bytes, version: int = 2) -> Any:
-        argv = [word if isinstance(word, bytes) else str(word).encode() for word in words]
-        entry = header(1_000_000, version) + b"".join(plain(0, 1, [encode_command(argv)]))
-        return self.machine.apply(self.machine.index + 1, entry)[0][0]
-
-    def eval(self, script: str, *arguments: str) -> Any:
-        return self.run("EVAL", script, 0, *arguments)
-
-
 @pytest.fixture
 def replica() -> Replica:
-    return Replica()
+    return Replica(LATEST)
 
 
 def message(reply: Any) -> str:
@@ -89,8 +77,10 @@ def test_what_stands_for_a_lock_script_does_the_same(text: str, key: str, argume
     assert found[0] == found[1]
 
 
-def test_an_entry_of_the_first_version_loads_nothing(replica: Replica) -> None:
-    digest = replica.run("SCRIPT", "LOAD", TEXTS[0], version=1)
+def test_an_entry_of_the_first_version_loads_nothing() -> None:
+    replica = Replica(V1)
+    digest = replica.run("SCRIPT", "LOAD", TEXTS[0])
+    replica.version = V2
     assert replica.run("SCRIPT", "EXISTS", digest) == [0]
     assert replica.run("SCRIPT", "LOAD", TEXTS[0]) == digest
     assert replica.run("SCRIPT", "EXISTS", digest) == [1]
@@ -98,12 +88,12 @@ def test_an_entry_of_the_first_version_loads_nothing(replica: Replica) -> None:
 
 # ------------------------------------------------------------------ an end to each
 STEPS = engine.Limits(steps=200_000)
-MEMORY = engine.Limits(shared_kib=2048, own_kib=6 * 1024)
+MEMORY = engine.Limits(shared_kib=2048, private_kib=6 * 1024)
 """Smaller: tests of them need not take seconds."""
 
 
 def with_a_past() -> Replica:
-    replica = Replica()
+    replica = Replica(LATEST)
     for number in range(100):
         replica.eval(f"local t = {{}} for i = 1, 50 do t[i] = 'x' .. i * {number} end return #t")
     return replica
@@ -125,14 +115,21 @@ def with_a_past() -> Replica:
         "while true do string.rep('a', 1000000) end",
         "local t = {} for i = 1, 50000 do t[i] = i end while true do table.insert(t, 1, 0) table.remove(t, 1) end",
         "while true do loadstring('return 1') end",
+        "local function f() return f() end return f()",
+        "local function f() f() end xpcall(f, function() while true do end end)",
+        "local function f() while true do pcall(f) end end f()",
+        "local a = string.rep('a', 100000) local b = a .. 'b' while a < b do end",
+        "return string.find(1, string.rep('a*', 30000) .. 'b')",
+        "table.insert({}, -2000000000, 1)",
+        "local t = {} for i = 1, 60 do t = {t, t} end return t",
         "setmetatable({}, {__index = function(t, k) while true do end end}).x = nil return setmetatable({}, {__index = function() while true do end end}).y",
     ],
 )
 def test_a_script_that_never_ends_is_stopped_at_the_same_step(monkeypatch: pytest.MonkeyPatch, script: str) -> None:
     monkeypatch.setattr(engine, "LIMITS", STEPS)
-    fresh, used = Replica(), with_a_past()
+    fresh, used = Replica(LATEST), with_a_past()
     answers = [one.eval("redis.call('SET', 'before', 1) " + script) for one in (fresh, used)]
-    assert "stopped after 500000000 steps" in message(answers[0]) == message(answers[1])
+    assert "stopped after 200000 steps" in message(answers[0]) == message(answers[1])
     assert fresh.run("MGET", "before", "n") == used.run("MGET", "before", "n")
     assert fresh.run("GET", "before") == b"1"  # as in Redis: what it wrote stays
 
@@ -146,6 +143,9 @@ def test_a_script_that_never_ends_is_stopped_at_the_same_step(monkeypatch: pytes
         "local s = 'x' while true do s = string.format('%s%s', s, s) end",
         "local s = 'x' while true do s = table.concat({s, s, s}) end",
         "return string.rep('x', 1e9)",
+        "return string.rep('x', '1000000000')",
+        "local s, t = string.rep('x', 1e5), {} for i = 1, 1000 do t[i] = s end return t",
+        "local s, t = string.rep('x', 1e5), {} for i = 1, 70 do t[i] = s end return #cjson.encode(t)",
         "return string.gsub(string.rep('x', 10000), '', string.rep('y', 10000))",
         "return #string.gsub(string.rep('x', 4000), 'x', function() return string.rep('y', 50000) end)",
     ],
@@ -154,15 +154,15 @@ def test_a_script_that_takes_all_memory_is_stopped_at_the_same_command(
     monkeypatch: pytest.MonkeyPatch, script: str
 ) -> None:
     monkeypatch.setattr(engine, "LIMITS", MEMORY)
-    fresh, used = Replica(), with_a_past()
+    fresh, used = Replica(LATEST), with_a_past()
     answers = [one.eval(script) for one in (fresh, used)]
-    assert "256 MiB of memory" in message(answers[0]) == message(answers[1])
+    assert "6 MiB of memory" in message(answers[0]) == message(answers[1])
     assert fresh.run("GET", "n") == used.run("GET", "n")
 
 
 def test_a_script_that_begins_again_does_nothing_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "LIMITS", engine.Limits(shared_kib=2048))
-    replica = Replica()
+    replica = Replica(LATEST)
     script = """
         local t = {}
         for i = 1, 60000 do
@@ -191,11 +191,10 @@ def test_patterns_that_are_matched_step_by_step_find_the_same(monkeypatch: pytes
           end
         end
         return rows"""
-    native = Replica().eval(script)
-    texts = {name: engine._text(name) for name in ("core", *engine._PARTS)}
-    texts["strings"] = texts["strings"].replace(b"CHEAP = 100000", b"CHEAP = -1")
-    monkeypatch.setattr(engine, "_text", texts.__getitem__)
-    stepwise = Replica().eval(script)
+    native = Replica(LATEST).eval(script)
+    source = engine._source
+    monkeypatch.setattr(engine, "_source", lambda name: source(name).replace(b"PATTERN_MAX = 200", b"PATTERN_MAX = -1"))
+    stepwise = Replica(LATEST).eval(script)
     different = [(one, other) for one, other in zip(native, stepwise, strict=True) if one != other]
     assert not different, different[:3]
 
@@ -210,7 +209,7 @@ def test_replicas_with_another_past_come_to_the_same() -> None:
         return {table.concat(row), tostring({}), tostring(print), math.random(1000000), redis.call('TIME')[1]}""".replace(
         "print", "redis.call"
     )
-    one, other = Replica(), Replica()
+    one, other = Replica(LATEST), Replica(LATEST)
     for number in range(100):
         other.run("EVAL", f"local x = {{}} x[{{}}] = {number} return math.random()", 0)
     other.machine.index = one.machine.index = 500
@@ -218,14 +217,183 @@ def test_replicas_with_another_past_come_to_the_same() -> None:
     assert one.eval(script) == other.eval(script)
 
 
-def test_tables_with_addresses_as_keys_have_no_order(replica: Replica) -> None:
-    for loop in (
-        "for k in pairs(t) do end",
-        "next(t)",
-        "table.foreach(t, print)".replace("print", "type"),
-        "cjson.encode({t = t})",
-    ):
-        assert "key" in message(replica.eval(f"local t = {{a = 1}} t[{{}}] = 1 {loop}"))
+def with_another_heap() -> Replica:
+    """Its objects lie at other addresses, and its stack has overflowed before."""
+    replica = with_a_past()
+    replica.eval("local t = {} for i = 1, 3000 do t[i] = {i} end local function f() f() end pcall(f)")
+    replica.run("FUNCTION", "LOAD", LIBRARY)
+    replica.run("FCALL", "count", 1, "calls")
+    return replica
+
+
+OBJECT_KEYS = "local t = {} for i = 1, 40 do t['k' .. i] = i t[{i}] = -i end "
+LISTED = "local r = {} for k, v in pairs(t) do r[#r + 1] = v end return r"
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "return select(2, pcall(function() return _G[{}] end))",
+        "return select(2, pcall(loadstring, {}))",
+        "error(function() end)",
+        "return tostring(setmetatable({}, {__metatable = {__tostring = 1}}))",
+        "return tostring(coroutine.create(function() end))",
+        "local r = {} for k in pairs(_G) do r[#r + 1] = k end return r",
+        OBJECT_KEYS + LISTED,
+        OBJECT_KEYS + "for k in pairs(t) do if type(k) == 'table' then t[k] = nil end end return cjson.encode(t)",
+        OBJECT_KEYS + "return cmsgpack.pack(t)",
+        OBJECT_KEYS + "return {map = t}",
+        OBJECT_KEYS + "local r, step = {}, pairs({}) for k, v in step, t do r[#r + 1] = v end return r",
+        "local t = {} for i = 1, 40 do rawset(t, {}, i) end " + LISTED,
+        "local t = {} local p = setmetatable({}, {__newindex = t}) for i = 1, 40 do p[{}] = i end " + LISTED,
+        "local t = {} for i = 1, 40 do local n = i i = {} t[i] = n end " + LISTED,
+        "local t = {} for i = 1, 40 do local n = i; (function() i = {} end)() t[i] = n end " + LISTED,
+        "local t = {} for i = 1, 40 do t[setmetatable({}, {__add = function(a) return a end}) + 1] = i end " + LISTED,
+        "local n = 0 local function f() n = n + 1 f() end pcall(f) return n",
+        "local n = 0 local function f() n = n + 1 pcall(f) end f() return n",
+    ],
+)
+def test_no_address_and_no_past_shows_in_a_result(script: str, used: Replica) -> None:
+    fresh = Replica(LATEST)
+    assert encode(fresh.eval(script), 3) == encode(used.eval(script), 3)
+
+
+@pytest.fixture(scope="module")
+def used() -> Replica:
+    return with_another_heap()
+
+
+def test_a_table_with_objects_as_keys_can_be_traversed_and_emptied(replica: Replica) -> None:
+    script = (
+        OBJECT_KEYS + "local sum = 0 for k, v in pairs(t) do sum = sum + math.abs(v) t[k] = nil next(t) end "
+        "return {sum, next(t) == nil}"
+    )
+    assert replica.eval(script) == [2 * sum(range(41)), 1]
+
+
+def test_a_restart_does_not_move_the_point_where_a_script_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    script = """
+        local i = 0
+        while true do
+          i = i + 1
+          redis.pcall('GET', {})
+          redis.call('RPUSH', 'seen', redis.call('SCAN', 0)[1] .. math.random(100) .. string.match('k' .. i, '(%d+)$'))
+          local garbage = string.rep('x', 250000) .. i
+        end"""
+    seen = []
+    for shared_kib in (4096, 24 * 1024):
+        monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=8_000_000, shared_kib=shared_kib))
+        replica = Replica(LATEST)
+        replica.run("SET", "key", 1)
+        states = []
+        monkeypatch.setattr(engine.Engine, "_restart", counting(engine.Engine._restart, states))
+        assert "stopped after" in message(replica.eval(script))
+        seen.append((len(states), replica.run("LRANGE", "seen", 0, -1)))
+        monkeypatch.undo()
+    assert [restarts for restarts, _ in seen] == [1, 0]
+    assert seen[0][1] == seen[1][1]
+
+
+def counting(method: Callable[..., Any], calls: list[Any]) -> Callable[..., Any]:
+    def counted(*arguments: Any) -> Any:
+        calls.append(arguments)
+        return method(*arguments)
+
+    return counted
+
+
+def test_a_restarted_script_logs_each_line_once(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(engine, "LIMITS", engine.Limits(shared_kib=2048))
+    Replica(LATEST).eval("redis.log(3, 'before') local s = string.rep('x', 3e6) redis.log(3, 'after')")
+    assert [record.fields["text"] for record in caplog.records] == ["before", "after"]
+
+
+def test_a_bug_in_a_command_is_not_the_scripts_to_catch(monkeypatch: pytest.MonkeyPatch, replica: Replica) -> None:
+    monkeypatch.setitem(script_runs._SPECIAL, b"PING", lambda *_: 1 / 0)
+    with pytest.raises(ApplyFailedError, match="ZeroDivisionError"):
+        replica.eval("pcall(redis.pcall, 'PING') redis.call('SET', 'after', 1)")
+    assert replica.eval("return redis.call('EXISTS', 'after')") == 0
+
+
+def test_a_script_cannot_pretend_that_the_node_is_out_of_memory(replica: Replica) -> None:
+    raising = "function() error('not enough memory', 0) end"
+    for catch in ("pcall(F)", "xpcall(F, 1)", "xpcall(F, F)", "coroutine.resume(coroutine.create(F))", "load(F)"):
+        assert replica.eval(catch.replace("F", raising) + " return 1") == 1
+    assert "not enough memory" in message(replica.eval(f"({raising})()"))
+
+
+# ------------------------------------------------------------------ time
+NOW = "local now = redis.call('TIME') return now[1] * 1000000 + now[2]"
+
+
+def test_each_script_gets_a_later_time(replica: Replica) -> None:
+    times = replica.apply([["EVAL", NOW, 0]] * 3) + replica.apply([["EVAL", NOW, 0]] * 2)
+    assert times == list(range(1_000_000_000, 1_000_000_005))
+    replica.stamp_ms += 1
+    assert replica.eval(NOW) == 1_000_001_000
+    assert replica.eval("return redis.call('TIME')[2] == redis.call('TIME')[2]") == 1
+
+
+def test_the_time_of_scripts_is_in_snapshots_and_reads_leave_it_alone(replica: Replica) -> None:
+    replica.eval(NOW)
+    reads = replica.machine.read(0, [[b"EVAL_RO", NOW.encode(), b"0"]] * 2, replica.stamp_ms, Random(1))
+    assert reads == [1_000_000_001, 1_000_000_002]
+    restored = Replica(LATEST)
+    restored.machine.load(replica.machine.dump())
+    assert restored.eval(NOW) == replica.eval(NOW) == 1_000_000_001
+    assert b"".join(restored.machine.dump()) == b"".join(replica.machine.dump())
+
+
+# ------------------------------------------------------------------ costs follow work
+def test_every_command_has_a_cost() -> None:
+    callable_ = {
+        name
+        for name, one in TABLE.items()
+        if name.isupper() and one.scope == "data" and "noscript" not in one.flags and one.group != "json"
+    }
+    assert callable_ == COSTS.keys()
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "'SCAN', 0, 'MATCH', 'none', 'COUNT', 1000",
+        "'KEYS', 'none*'",
+        "'LREM', 'list', 0, 'none'",
+        "'LRANGE', 'list', 0, -1",
+        "'SORT', 'list', 'LIMIT', 0, 1",
+        "'BITCOUNT', 'text'",
+        "'GET', 'text'",
+        "'JSON.GET', 'doc', '$..none'",
+    ],
+)
+def test_a_command_costs_by_the_data_that_it_goes_over(monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=1_000_000))
+    replica = Replica(LATEST)
+    replica.run("RPUSH", "list", *range(5000))
+    replica.run("MSET", *range(4000), "text", "x" * 200_000)
+    replica.run("JSON.SET", "doc", "$", str(list(range(2000))))
+    assert "stopped" in message(replica.eval(f"while true do redis.call('INCR', 'n') redis.call({command}) end"))
+    assert int(replica.run("GET", "n")) < 60  # a cheap command would run 700 times
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        (
+            "local at = 1 while true do local c = string.find(ARGV[1], ',', at, true) if not c then return 1 end "
+            "local word = string.sub(ARGV[1], at, c - 1) at = c + 1 end"
+        ),
+        "local at = 1 while at < #ARGV[1] do at = select(2, string.find(ARGV[1], '^%s*%w+,', at)) + 1 end return 1",
+        "for word in string.gmatch(ARGV[1], '[^,]+') do end return 1",
+        "local t = {} for i = 1, 3000 do t['k' .. i] = i end while next(t) do t[next(t)] = nil end return 1",
+    ],
+)
+def test_a_linear_script_is_charged_linearly(monkeypatch: pytest.MonkeyPatch, script: str) -> None:
+    monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=5_000_000))
+    assert Replica(LATEST).eval(script, ("x" * 99 + ",") * 3000) == 1
 
 
 # ------------------------------------------------------------------ no way out, nothing that stays
@@ -266,7 +434,7 @@ def test_no_object_of_the_host_is_in_reach(replica: Replica) -> None:
         look(err, 'error')
         table.sort(found)
         return found"""
-    assert replica.eval(script) == [b".__joinfalse", b".cjson.nullfalse"]
+    assert replica.eval(script) == [b".cjson.nullfalse"]
 
 
 def test_bytecode_is_refused(replica: Replica) -> None:
@@ -309,7 +477,7 @@ def test_scripts_and_functions_are_in_snapshots_and_in_the_digest(replica: Repli
     replica.eval("return 'passing'")
     replica.run("FUNCTION", "LOAD", LIBRARY)
     assert len({empty, loaded, replica.machine.digest()[0]}) == 3
-    other = Replica()
+    other = Replica(LATEST)
     other.machine.load(replica.machine.dump())
     assert other.machine.digest() == replica.machine.digest()
     assert other.run("EVALSHA", digest, 0) == b"loaded"

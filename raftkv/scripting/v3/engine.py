@@ -24,7 +24,7 @@ from lupa.lua51 import LuaError, LuaRuntime
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK as DONE
 from raftkv.protocol.replies import Reply
-from raftkv.scripting.program import Call, Log, May, Program
+from raftkv.scripting.program import Call, Declaration, Log, May, Program
 from raftkv.scripting.v3.source import BYTECODE, NAMELESS, counted, without_tail_calls
 from raftkv.scripting.v3.values import ENDED, ERROR, LONG_BYTES, OK, ROW, error_text, failure, into, out_of, whole
 
@@ -196,7 +196,7 @@ class Engine:
         """Raise CommandError, with Lua's words, when it does not compile."""
         self._state().function(program)
 
-    def examine(self, program: Program) -> list[tuple[bytes, list[bytes], bytes | None]]:
+    def examine(self, program: Program) -> list[Declaration]:
         """Name, flags and description of each function of a library. Raises CommandError."""
         self._answered = []
         row = self._finish(program, None, 0, self._enter(self._state(), program, None, 0))

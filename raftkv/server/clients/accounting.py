@@ -75,7 +75,7 @@ class Accounting:
         if self.monitors.clients:
             for ticket in tickets:
                 if ticket.client is not None:
-                    self.monitors.tell(ticket.client, ticket.commands, ticket.database)
+                    self.monitors.answered(ticket.client, ticket.commands, ticket.database)
         micros = int(seconds * 1e6)
         if micros >= self._slowlog.threshold_us >= 0:
             for ticket in tickets[:SLOW_NOTED_MAX]:

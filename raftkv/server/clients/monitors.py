@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+from raftkv.access.scripts import SCRIPTS, unwrapped
 from raftkv.clock import Clock
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError
 from raftkv.protocol.quoting import quote
 from raftkv.server.clients.client import Client
-from raftkv.server.telemetry import redacted
+from raftkv.server.telemetry import contain, redacted
 
 
 class Monitors:
@@ -31,17 +32,40 @@ class Monitors:
 
     def tell(self, client: Client, commands: Iterable[Argv], database: int | None = None) -> None:
         """``client`` has asked this; ``database`` is where it did, if that is not where it is now."""
-        now_us = self._clock.wall_ms() * 1000
-        where = client.db if database is None else database
         for argv in commands:
-            if not _is_hidden(argv):
-                words = " ".join(map(quote, redacted(argv))).encode()
-                line = b"+%d.%06d [%d %b] %b\r\n" % (*divmod(now_us, 1_000_000), where, client.address.encode(), words)
-                for one in list(self.clients.values()):
-                    one.push(line)
+            self._show(client.db if database is None else database, client.address, unwrapped(argv))
+
+    def submitted(self, client: Client, commands: Sequence[Argv], database: int | None = None) -> None:
+        """Show commands before they run if a script is among them, so that it comes before what it calls."""
+        if _has_script(commands):
+            self.tell(client, commands, database)
+
+    def answered(self, client: Client, commands: Sequence[Argv], database: int | None = None) -> None:
+        """Show the commands that :meth:`submitted` left out."""
+        if not _has_script(commands):
+            self.tell(client, commands, database)
+
+    @contain("listener")
+    def script_called(self, database: int, argv: Argv) -> None:
+        """Show a command of a script. Every replica runs a script, so its client may be another node's."""
+        self._show(database, "lua", argv)
+
+    def _show(self, database: int, source: str, argv: Argv) -> None:
+        if not _is_hidden(argv):
+            seconds, microseconds = divmod(self._clock.wall_ms() * 1000, 1_000_000)
+            words = " ".join(map(quote, redacted(argv))).encode()
+            line = b"+%d.%06d [%d %b] %b\r\n" % (seconds, microseconds, database, source.encode(), words)
+            for one in list(self.clients.values()):
+                one.push(line)
+
+
+def _has_script(commands: Sequence[Argv]) -> bool:
+    return any(unwrapped(argv)[0].upper() in SCRIPTS for argv in commands)
 
 
 def _is_hidden(argv: Argv) -> bool:
+    if argv[0].upper() in SCRIPTS:  # their skip_monitor flag only says that Redis shows them itself
+        return False
     try:
         command = lookup(argv)
     except CommandError:

@@ -254,6 +254,8 @@ class Connection(Turns):
             ticket_of = KeptTicket
         ticket = ticket_of(self, commands, count, raw, counts, mute=mute)
         self._tickets.append(ticket)
+        if self.node.account.monitors.clients:
+            self.node.account.monitors.submitted(self.client, ticket.commands)
         if kind == READ:
             self.reader.add(ticket)
         else:

@@ -97,7 +97,7 @@ def exec_(connection: Turns, argv: Argv, run: Run | None = None) -> Reply:
 
     def merge(result: Any) -> Reply:
         if connection.node.account.monitors.clients:
-            connection.node.account.monitors.tell(client, queue)
+            connection.node.account.monitors.answered(client, queue)
         if result is not NIL_ARRAY:
             connection.node.account.transaction(client.db, data)
         if kept:
@@ -106,6 +106,8 @@ def exec_(connection: Turns, argv: Argv, run: Run | None = None) -> Reply:
             return result if run is None else run_reply(connection, result)
         return _merge(connection, queue, commands, replicated, iter(result))
 
+    if connection.node.account.monitors.clients:
+        connection.node.account.monitors.submitted(client, queue)
     done = connection.later(lookup([b"EXEC"]), argv, merge)
     reads_only = not (watches or run or publishes or any(one.write or one.name == "SELECT" for one in commands))
     if reads_only:

@@ -289,7 +289,7 @@ class EventualDatabases:
         keyspace.now_ms = self.store.clock.now_ms
         return Context(
             keyspace, database, 0, self._rng, self.runner, publish=self.publish, refused=self._machine.refused,
-            full=self.runner.full,
+            full=self.runner.full, monitor=self._machine.monitor,
         )  # fmt: skip
 
     def _execute(self, database: int, run: Callable[[Context], _Result], *, writes: bool) -> _Result:

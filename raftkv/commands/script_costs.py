@@ -1,0 +1,189 @@
+"""What a command costs a script, in steps of about 10 ns.
+
+The interpreter charges a fixed amount for each command, and for the size of its arguments and its reply. This module
+adds the work that those do not show, such as the keys that SCAN passes over. A cost may depend only on replicated
+state, and the numbers belong to cluster version 4: they decide where a script is stopped.
+``python -m benchmarks.scripts`` shows how well they match CPU time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.commands.registry import TABLE, Argv
+from raftkv.documents.document import Document
+from raftkv.protocol.replies import Reply
+from raftkv.store.keyspace import Database
+from raftkv.store.slots import SLOTS
+
+
+@dataclass(slots=True)
+class Run:
+    """A command that has just run."""
+
+    db: Database
+    argv: Argv
+    reply: Reply
+    size_before: int
+    """The :func:`size_of` its first argument, taken as a key."""
+
+
+Cost = Callable[[Run], int]
+PUBLISH_STEPS: Final = 500
+JSON_WORK_STEPS: Final = 100
+"""For each step that a JSON command counts (:mod:`raftkv.documents.work`)."""
+
+
+def size_of(db: Database, key: bytes) -> int:
+    """The bytes of a string or the elements of a collection. A document's weight differs between nodes, so it has none."""
+    value = db.raw(key)
+    return 0 if value is None or isinstance(value, Document) else len(value)
+
+
+def _number(argv: Argv, at: int, default: int = 0) -> int:
+    word = argv[at] if at < len(argv) else b""
+    return int(word) if len(word) < 20 and word.removeprefix(b"-").isdigit() else default
+
+
+def _option(argv: Argv, name: bytes, default: int) -> int:
+    words = [word.upper() for word in argv[2:] if len(word) < 20]
+    return max(_number(words, words.index(name) + 1, default), 0) if name in words else default
+
+
+def _items(reply: Reply) -> int:
+    return len(reply) if isinstance(reply, list | dict) else 0
+
+
+def _fixed(steps: int, *, per_word: int = 0, per_item: int = 0) -> Cost:
+    return lambda run: steps + per_word * len(run.argv) + per_item * _items(run.reply)
+
+
+def _first_key(steps: int, per_unit: float) -> Cost:
+    return lambda run: steps + int(per_unit * run.size_before)
+
+
+def _all_keys(steps: int, per_unit: float) -> Cost:
+    return lambda run: steps + int(per_unit * sum(size_of(run.db, key) for key in _keys(run.argv)))
+
+
+def _keys(argv: Argv) -> list[bytes]:
+    return TABLE[argv[0].upper()].keys_of(argv)
+
+
+def _resized(steps: int, per_unit: float, *, per_word: int = 0) -> Cost:
+    """For commands that cost what they add to their key, or remove from it."""
+    return lambda run: (
+        steps + per_word * len(run.argv) + int(per_unit * abs(size_of(run.db, run.argv[1]) - run.size_before))
+    )
+
+
+def _whole_database(run: Run) -> int:
+    return SLOTS * 6 + run.db.size * 40
+
+
+def _scan(run: Run) -> int:
+    if not isinstance(run.reply, list) or not run.db.size:
+        return 500
+    slots = max((int(run.reply[0]) or SLOTS) - _number(run.argv, 1), 0)
+    return 500 + slots * 12 + min(_option(run.argv, b"COUNT", 10) + run.db.size // SLOTS, run.db.size) * 120
+
+
+def _scan_collection(run: Run) -> int:
+    return 500 + run.size_before * 2 + min(_option(run.argv, b"COUNT", 10), run.size_before) * 40
+
+
+def _intersection(run: Run) -> int:
+    sizes = [size_of(run.db, key) for key in _keys(run.argv)[run.argv[0].upper().endswith(b"STORE") :]]
+    return 1000 + min(sizes, default=0) * len(sizes) * (100 if run.argv[0][:1] in b"zZ" else 20)
+
+
+def _list_search(run: Run) -> int:
+    """LPOS stops at the first match, unless options say otherwise."""
+    found = len(run.argv) == 3 and isinstance(run.reply, int)
+    return 200 + (run.reply if found else run.size_before) * 5
+
+
+def _list_range(run: Run) -> int:
+    """A list is walked from its nearer end."""
+    start = abs(_number(run.argv, 2))
+    return 100 + max(min(start, run.size_before - start), 0) // (1 if run.argv[0].upper() == b"LRANGE" else 16)
+
+
+def _bit_range(run: Run) -> int:
+    """BITCOUNT and BITPOS read a whole string, or a range of it."""
+    at = 2 if run.argv[0].upper() == b"BITCOUNT" else 3
+    first, last = _number(run.argv, at), _number(run.argv, at + 1, -1)
+    length = last - first + 1 if (first < 0) == (last < 0) else run.size_before
+    return 300 + max(min(length, run.size_before), 0) // 4
+
+
+def _sort(run: Run) -> int:
+    patterns = sum(word.upper() in {b"BY", b"GET"} for word in run.argv[2:])
+    return 1000 + run.size_before * (80 + 150 * patterns)
+
+
+def _lcs(run: Run) -> int:
+    return 1000 + run.size_before * (size_of(run.db, run.argv[2]) // 64 + 50)
+
+
+def _stored(run: Run) -> int:
+    return 1500 + (run.reply if isinstance(run.reply, int) else 0) * 150
+
+
+def _geo_search(run: Run) -> int:
+    """The members that were examined are not known. They are taken to be a few times those that were found."""
+    found = run.reply if isinstance(run.reply, int) else _items(run.reply)
+    return 30_000 + found * 1000
+
+
+def _copy(run: Run) -> int:
+    return 1000 + (run.size_before // 8 if isinstance(run.db.raw(run.argv[1]), bytes) else run.size_before * 40)
+
+
+_COSTS: Final[dict[str, Cost | None]] = {
+    """GET SET SETNX SETEX PSETEX GETSET GETDEL GETEX STRLEN GETRANGE SUBSTR INCR DECR INCRBY DECRBY GETBIT
+    EXPIRE PEXPIRE EXPIREAT PEXPIREAT TTL PTTL EXPIRETIME PEXPIRETIME PERSIST TYPE EXISTS TOUCH DEL UNLINK MDEL DBSIZE
+    LPUSH RPUSH LPUSHX RPUSHX LPOP RPOP LLEN HSET HMSET HSETNX HDEL HINCRBY HGET HMGET HGETALL HKEYS HVALS HLEN HEXISTS
+    HSTRLEN SADD SREM SISMEMBER SMISMEMBER SMEMBERS SCARD ZSCORE ZMSCORE ZCARD XLEN""": None,
+    "MGET MSET MSETNX RENAME RENAMENX MOVE LMOVE RPOPLPUSH LMPOP BLMPOP SMOVE OBJECT": _fixed(300, per_word=50),
+    "CINCR CDECR CINCRBY CGET": _fixed(500),
+    "INCRBYFLOAT HINCRBYFLOAT XSETID XGROUP MEMORY SCRIPT FUNCTION": _fixed(800),
+    "ZADD ZINCRBY ZREM ZRANK ZREVRANK ZCOUNT ZLEXCOUNT XACK XDEL": _fixed(100, per_word=100),
+    "SPOP SRANDMEMBER ZRANDMEMBER ZPOPMIN ZPOPMAX ZMPOP BZMPOP": _fixed(400, per_item=200),
+    "ZRANGE ZREVRANGE ZRANGEBYSCORE ZREVRANGEBYSCORE ZRANGEBYLEX ZREVRANGEBYLEX": _fixed(1500, per_item=10),
+    "XRANGE XREVRANGE XREAD XREADGROUP XPENDING XCLAIM XAUTOCLAIM XINFO": _fixed(2000, per_item=100),
+    "GEOADD GEOPOS GEODIST GEOHASH": _fixed(1000, per_word=500),
+    "GEOSEARCH GEOSEARCHSTORE GEORADIUS GEORADIUS_RO GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO": _geo_search,
+    "PFADD": _fixed(1000, per_word=500),
+    "PFCOUNT PFMERGE PFDEBUG": _fixed(0, per_word=20_000),
+    "PFSELFTEST": _fixed(50_000_000),
+    "FLUSHDB FLUSHALL SWAPDB": _fixed(300_000),
+    "APPEND SETRANGE SETBIT": _resized(100, 0.125),
+    "BITFIELD BITFIELD_RO": _resized(300, 0.125, per_word=100),
+    "LTRIM": _resized(400, 5),
+    "ZREMRANGEBYRANK ZREMRANGEBYSCORE ZREMRANGEBYLEX XTRIM": _resized(1200, 40),
+    "XADD": _resized(800, 20),
+    "LINDEX LSET LRANGE": _list_range,
+    "LPOS": _list_search,
+    "LREM LINSERT": _first_key(200, 4),
+    "HRANDFIELD": _first_key(500, 1),
+    "BITCOUNT BITPOS": _bit_range,
+    "BITOP": _all_keys(500, 0.25),
+    "SUNION SUNIONSTORE SDIFF SDIFFSTORE": _all_keys(500, 15),
+    "ZUNION ZUNIONSTORE ZDIFF ZDIFFSTORE": _all_keys(1000, 80),
+    "SINTER SINTERSTORE SINTERCARD ZINTER ZINTERSTORE ZINTERCARD": _intersection,
+    "ZRANGESTORE": _stored,
+    "KEYS RANDOMKEY": _whole_database,
+    "SCAN": _scan,
+    "SSCAN HSCAN ZSCAN": _scan_collection,
+    "SORT SORT_RO": _sort,
+    "LCS": _lcs,
+    "COPY DUMP": _copy,
+    "RESTORE": lambda run: 2000 + sum(map(len, run.argv)) * 15,
+}
+COSTS: Final = {name.encode(): cost for names, cost in _COSTS.items() for name in names.split()}
+"""By the upper-case name of a command. None: it costs no more than the interpreter charges."""
+DEFAULT_COST: Final = _fixed(1500)
+"""Of the JSON commands, whose own count of steps is added."""

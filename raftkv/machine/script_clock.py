@@ -1,0 +1,40 @@
+"""The replicated part that keeps the last time a script was given by TIME."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.commands.registry import Argv, Context
+from raftkv.errors import CommandError, InvariantError
+from raftkv.protocol.replies import Reply
+from raftkv.store.keyspace import Keyspace
+
+SCRIPT_CLOCK: Final = b"script_clock"
+_BYTES: Final = 8
+
+
+class ScriptClock:
+    """Puts :attr:`raftkv.store.library.Library.time_us` into snapshots and digests. Scripts advance it themselves."""
+
+    def __init__(self, keyspace: Keyspace) -> None:
+        self._library = keyspace.library
+
+    @property
+    def sum(self) -> int:
+        """The time; 0 until a script of cluster version 4 asks for it."""
+        return self._library.time_us
+
+    def apply(self, _context: Context, _words: Argv, /) -> Reply:
+        """Raises CommandError: this part takes no orders."""
+        raise CommandError("the script clock takes no orders")
+
+    def packed(self) -> bytes:
+        """For a snapshot."""
+        return self.sum.to_bytes(_BYTES) if self.sum else b""
+
+    def restore(self, packed: bytes, keyspace: Keyspace) -> None:
+        """Continue from a snapshot. Raises InvariantError when the part is damaged."""
+        if len(packed) not in {0, _BYTES}:
+            raise InvariantError(f"the script clock in the snapshot has {len(packed)} bytes, expected {_BYTES}")
+        self._library = keyspace.library
+        self._library.time_us = int.from_bytes(packed)

@@ -1,0 +1,318 @@
+"""Inserts guards into compiled Lua 5.1 functions, for the instructions that the step hook alone cannot make safe.
+
+=============  ================================================================================================
+``CONCAT``     is charged by length, and memory is checked first: forty doublings fit between two hook calls.
+``LT``, ``LE`` are charged by length once the script holds a long string.
+``SETTABLE``   reports a key that is an object, whose address would decide the table's order.
+``TAILCALL``   of a library function becomes a plain call, so that errors name the calling line. Redis' library is
+               written in C, which keeps the caller's frame; ours is not. Other tail calls stay.
+``SETGLOBAL``  is redirected to a name that does not exist, so that it always fails.
+=============  ================================================================================================
+
+A guard is a few instructions before the guarded one. It calls a global whose name no script can spell (lua/core.lua)
+and uses only registers that are free. The format is that of ``lundump.c`` and ``lopcodes.h`` of Lua 5.1.
+"""
+
+from __future__ import annotations
+
+import struct
+from itertools import accumulate
+from typing import Final
+
+_HEADER: Final = b"\x1bLua\x51\x00\x01\x04\x08\x04\x08\x00"
+"""Little-endian, with 4-byte ints and 8-byte pointers and numbers: every platform that lupa has wheels for."""
+_INT: Final = struct.Struct("<i")
+_SIZE: Final = struct.Struct("<Q")
+_SPAN: Final = struct.Struct("<ii")
+
+_MOVE, _LOADK, _LOADBOOL, _LOADNIL, _GETUPVAL, _GETGLOBAL, _GETTABLE, _SETGLOBAL, _SETUPVAL, _SETTABLE = range(10)
+_NEWTABLE, _SELF, _ADD, _SUB, _MUL, _DIV, _MOD, _POW, _UNM, _NOT, _LEN, _CONCAT, _JMP, _EQ, _LT, _LE = range(10, 26)
+_TEST, _TESTSET, _CALL, _TAILCALL, _RETURN, _FORLOOP, _FORPREP, _TFORLOOP, _SETLIST, _CLOSE, _CLOSURE = range(26, 37)
+_DATA: Final = 63
+"""Stands for a word that is an operand of the instruction before it."""
+_JUMPS: Final = frozenset({_JMP, _FORLOOP, _FORPREP})
+_KEEP_A: Final = frozenset({_SETGLOBAL, _SETUPVAL, _SETTABLE, _JMP, _EQ, _LT, _LE, _TEST, _SETLIST, _CLOSE, _DATA})
+_SET_ONLY_A: Final = frozenset({*range(_SETGLOBAL), _NEWTABLE, *range(_ADD, _CONCAT), _TESTSET, _CLOSURE}) - {_LOADNIL}
+_NEED_OPERAND_KINDS: Final = frozenset({_SETTABLE, _CONCAT, _LT, _LE})
+_GUARDED: Final = _NEED_OPERAND_KINDS | {_TAILCALL, _SETGLOBAL}
+_NOT_SIMPLE: Final = (_GUARDED | {_CLOSURE}) - {_TAILCALL}
+_OPCODES: Final = bytes(byte & 63 for byte in range(256))
+_PLAIN_CALLS: Final = bytes(byte - _TAILCALL + _CALL if byte & 63 == _TAILCALL else byte for byte in range(256))
+"""Translations of the first byte of an instruction."""
+_NO_DATA_WORDS: Final = 500
+"""A function needs more instructions than this before ``SETLIST`` takes an operand word."""
+
+_CONSTANT: Final = 256
+"""Operands from here on name a constant, not a register."""
+_NO_JUMP: Final = 131071
+_BX_MAX: Final = 262143
+_REGISTERS_MAX: Final = 250
+_GUARD_REGISTERS: Final = 4
+_SHORT_BYTES: Final = 64
+"""A string constant up to this length is not worth charging for."""
+_OTHER, _NUMBER, _SHORT_STRING = range(3)
+
+
+class _TooComplexError(Exception):
+    """The guards do not fit within the limits of the format."""
+
+
+def instrument(dump: bytes) -> bytes | None:
+    """The output of ``string.dump`` with guards. None if a function has no room for them."""
+    if not dump.startswith(_HEADER):
+        raise ValueError(f"Lua's bytecode begins with {dump[: len(_HEADER)].hex()}; only {_HEADER.hex()} is supported")
+    if (simple := _without_tail_calls(dump)) is not None:
+        return simple
+    try:
+        return _HEADER + _Function(dump, len(_HEADER)).guarded()
+    except _TooComplexError:
+        return None
+
+
+def _without_tail_calls(dump: bytes) -> bytes | None:
+    """The quick way, for a script that defines no function and needs no other guard. It can only call the library."""
+    start = len(_HEADER) + 8 + _SIZE.unpack_from(dump, len(_HEADER))[0] + 16
+    end = start + 4 * _INT.unpack_from(dump, start - 4)[0]
+    ops = dump[start:end:4].translate(_OPCODES)
+    if not _NOT_SIMPLE.isdisjoint(ops) or len(ops) > _NO_DATA_WORDS:
+        return None
+    changed = bytearray(dump)
+    changed[start:end:4] = dump[start:end:4].translate(_PLAIN_CALLS)
+    return bytes(changed)
+
+
+def _abc(op: int, a: int, b: int, c: int = 0) -> int:
+    return op | a << 6 | c << 14 | b << 23
+
+
+def _abx(op: int, a: int, bx: int) -> int:
+    if not 0 <= bx <= _BX_MAX:
+        raise _TooComplexError
+    return op | a << 6 | bx << 14
+
+
+def _if_set(register: int, block: list[int]) -> list[int]:
+    return [_abc(_TEST, register, 0), _abx(_JMP, 0, _NO_JUMP + len(block)), *block]
+
+
+def _target(pc: int, word: int) -> int:
+    return pc + 1 + (word >> 14) - _NO_JUMP
+
+
+class _Function:
+    """One function prototype, parsed from ``dump`` between ``start`` and ``end``."""
+
+    def __init__(self, dump: bytes, start: int) -> None:
+        at = start + 8 + _SIZE.unpack_from(dump, start)[0] + 12
+        self._head, self.upvalues, self._registers = dump[start : at - 1], dump[at - 4], dump[at - 1]
+        (count,) = _INT.unpack_from(dump, at)
+        self._code: list[int] = list(struct.unpack_from(f"<{count}I", dump, at + 4))
+        at = self._read_constants(dump, at + 4 + 4 * count)
+        (count,) = _INT.unpack_from(dump, at)
+        at += 4
+        self._children: list[_Function] = []
+        for _ in range(count):
+            self._children.append(_Function(dump, at))
+            at = self._children[-1].end
+        (count,) = _INT.unpack_from(dump, at)
+        self._lines: list[int] = list(struct.unpack_from(f"<{count}i", dump, at + 4))
+        self.end: int = self._read_names(dump, at + 4 + 4 * count)
+        self._added: dict[bytes, int] = {}
+        self._captured: set[int] = set()
+        self._ops = self._opcodes()
+
+    def _read_constants(self, dump: bytes, at: int) -> int:
+        (count,) = _INT.unpack_from(dump, at)
+        start = at = at + 4
+        self._kinds: list[int] = []
+        for _ in range(count):
+            if dump[at] == 4:
+                (size,) = _SIZE.unpack_from(dump, at + 1)
+                self._kinds.append(_SHORT_STRING if size <= _SHORT_BYTES else _OTHER)
+                at += 9 + size
+            else:
+                self._kinds.append(_NUMBER if dump[at] == 3 else _OTHER)
+                at += 9 if dump[at] == 3 else 1 + dump[at]
+        self._constants = dump[start:at]
+        return at
+
+    def _read_names(self, dump: bytes, at: int) -> int:
+        (count,) = _INT.unpack_from(dump, at)
+        at += 4
+        self._locals: list[tuple[bytes, int, int]] = []
+        for _ in range(count):
+            end = at + 8 + _SIZE.unpack_from(dump, at)[0]
+            self._locals.append((dump[at:end], *_SPAN.unpack_from(dump, end)))
+            at = end + 8
+        start = at
+        at += 4
+        for _ in range(_INT.unpack_from(dump, start)[0]):
+            at += 8 + _SIZE.unpack_from(dump, at)[0]
+        self._upvalue_names = dump[start:at]
+        return at
+
+    def _opcodes(self) -> list[int]:
+        code = self._code
+        ops = [word & 63 for word in code]
+        if self._children or _SETLIST in ops:
+            for pc, op in enumerate(ops):
+                if op == _SETLIST and not code[pc] >> 14 & 511:
+                    ops[pc + 1] = _DATA
+                elif op == _CLOSURE:
+                    for at in range(pc + 1, pc + 1 + self._children[code[pc] >> 14].upvalues):
+                        if ops[at] == _MOVE:
+                            self._captured.add(code[at] >> 23)
+                        ops[at] = _DATA
+        return ops
+
+    # ------------------------------------------------------------ guards
+    def _constant(self, name: bytes) -> int:
+        return self._added.setdefault(name, len(self._kinds) + len(self._added))
+
+    def _global(self, register: int, name: bytes) -> int:
+        return _abx(_GETGLOBAL, register, self._constant(name))
+
+    def _load(self, register: int, operand: int) -> int:
+        return _abx(_LOADK, register, operand - _CONSTANT) if operand >= _CONSTANT else _abc(_MOVE, register, operand)
+
+    def _concat_guard(self, operands: list[int]) -> list[int]:
+        """``total = guard(total, left, right)`` for each two operands."""
+        free = self._registers
+        guard = [self._global(free, b"(zero)")]
+        for at in range(0, len(operands), 2):
+            pair = [_abc(_MOVE, free + 2 + place, one) for place, one in enumerate(operands[at : at + 2])]
+            guard += (_abc(_MOVE, free + 1, free), self._global(free, b"(concat)"), *pair)
+            guard.append(_abc(_CALL, free, 2 + len(pair), 2))
+        return guard
+
+    def _compare_guard(self, left: int, right: int) -> list[int]:
+        free = self._registers
+        call = [self._load(free + 1, left), self._load(free + 2, right), _abc(_CALL, free, 3, 1)]
+        return [self._global(free, b"(compare)"), *_if_set(free, call)]
+
+    def _key_guard(self, table: int, key: int) -> list[int]:
+        """``guard = guards[type(key)]``, and ``guard(table, key)`` if there is one."""
+        free = self._registers
+        return [
+            self._global(free, b"(type)"),
+            _abc(_MOVE, free + 1, key),
+            _abc(_CALL, free, 2, 2),
+            self._global(free + 1, b"(keys)"),
+            _abc(_GETTABLE, free, free + 1, free),
+            *_if_set(free, [_abc(_MOVE, free + 1, table), _abc(_MOVE, free + 2, key), _abc(_CALL, free, 3, 1)]),
+        ]
+
+    def _tail_call_guard(self, pc: int) -> tuple[int, list[int]]:
+        """The guard and its place. Nothing may come between a call with open results and the call that takes them."""
+        code, free, start = self._code, self._registers, pc
+        while self._ops[start] in {_CALL, _TAILCALL} and not code[start] >> 23:
+            start -= 1
+        callee = code[pc] >> 6 & 255
+        plain = [*code[start:pc], _abc(_CALL, callee, code[pc] >> 23), _abc(_RETURN, callee, 0)]
+        return start, [self._global(free, b"(library)"), _abc(_GETTABLE, free, free, callee), *_if_set(free, plain)]
+
+    def _operand_guard(self, op: int, word: int, known: dict[int, int]) -> list[int]:
+        a, b, c = word >> 6 & 255, word >> 23, word >> 14 & 511
+        if op == _CONCAT:
+            operands = [one for one in range(b, c + 1) if known.get(one) != _SHORT_STRING]
+            return self._concat_guard(operands) if operands else []
+        if op == _SETTABLE:
+            return [] if b >= _CONSTANT or b in known else self._key_guard(a, b)
+        return [] if self._kind(b, known) or self._kind(c, known) else self._compare_guard(b, c)
+
+    # ------------------------------------------------------------ which operands need no guard
+    def _kind(self, operand: int, known: dict[int, int]) -> int:
+        return self._kinds[operand - _CONSTANT] if operand >= _CONSTANT else known.get(operand, _OTHER)
+
+    def _result_kind(self, op: int, word: int, known: dict[int, int]) -> int:
+        if op == _LOADK:
+            return self._kinds[word >> 14]
+        if op == _MOVE:
+            return self._kind(word >> 23, known)
+        if _ADD <= op <= _POW:
+            both = self._kind(word >> 23, known) == self._kind(word >> 14 & 511, known) == _NUMBER
+            return _NUMBER if both else _OTHER
+        return _NUMBER if op == _LEN else _OTHER
+
+    def _is_assigned(self, register: int, start: int, end: int) -> bool:
+        return register in self._captured or any(
+            op not in _KEEP_A and word >> 6 & 255 <= register <= (word >> 23 if op == _LOADNIL else word >> 6 & 255)
+            for op, word in zip(self._ops[start:end], self._code[start:end], strict=True)
+        )
+
+    def _operand_guards(self) -> dict[int, list[int]]:
+        """Follows the kinds of registers within each basic block. Only the variable of a numeric loop outlasts one."""
+        rows = list(enumerate(zip(self._ops, self._code, strict=True)))
+        targets = {_target(pc, word) for pc, (op, word) in rows if op in _JUMPS}
+        guards: dict[int, list[int]] = {}
+        loops: dict[int, int] = {}
+        known: dict[int, int] = {}
+        for pc, (op, word) in rows:
+            if pc in targets:
+                loops.pop(pc, None)
+                known = dict.fromkeys(loops.values(), _NUMBER)
+            if op in _NEED_OPERAND_KINDS:
+                guards[pc] = self._operand_guard(op, word, known)
+            a = word >> 6 & 255
+            if op in _SET_ONLY_A:
+                kind = self._result_kind(op, word, known)
+                if kind and a not in self._captured:
+                    known[a] = kind
+                else:
+                    known.pop(a, None)
+            elif op not in _KEEP_A:
+                known = {register: kind for register, kind in known.items() if register < a}
+            if op == _FORPREP and not self._is_assigned(a + 3, pc + 1, _target(pc, word)):
+                loops[_target(pc, word)] = a + 3
+        return guards
+
+    # ------------------------------------------------------------ output
+    def _insert_guards(self) -> None:
+        code, ops = self._code, self._ops
+        guards = {} if _NEED_OPERAND_KINDS.isdisjoint(ops) else self._operand_guards()
+        for pc, op in enumerate(ops):
+            if op == _TAILCALL:
+                start, guard = self._tail_call_guard(pc)
+                guards[start] = guard
+            elif op == _SETGLOBAL:
+                code[pc] = _abx(op, code[pc] >> 6 & 255, self._constant(b"(readonly)"))
+        if not any(guards.values()):
+            return
+        self._registers += _GUARD_REGISTERS
+        if self._registers > _REGISTERS_MAX:
+            raise _TooComplexError
+        sizes = [1] * len(code)
+        for pc, guard in guards.items():
+            sizes[pc] += len(guard)
+        moved = [0, *accumulate(sizes)]  # a jump to a guarded instruction lands on its guard
+        self._code, lines, self._lines = [], self._lines, []
+        done = 0
+        for pc in [pc for pc, op in enumerate(ops) if op in _JUMPS]:
+            offset = moved[_target(pc, code[pc])] - moved[pc + 1]
+            code[pc] = _abx(ops[pc], code[pc] >> 6 & 255, _NO_JUMP + offset)
+        for pc, guard in [*sorted(guards.items()), (len(code), [])]:
+            self._code += code[done:pc] + guard
+            self._lines += lines[done:pc] + lines[pc : pc + 1] * len(guard)
+            if guard and guard[-1] & 63 == _RETURN:  # its copies of calls keep their own lines
+                self._lines[4 - len(guard) :] = lines[pc : pc + len(guard) - 4]
+            done = pc
+        self._locals = [(name, moved[start], moved[end]) for name, start, end in self._locals]
+
+    def guarded(self) -> bytes:
+        """The prototype with guards, as ``string.dump`` would write it."""
+        if not _GUARDED.isdisjoint(self._ops):
+            self._insert_guards()
+        return b"".join(
+            [
+                self._head,
+                struct.pack(f"<Bi{len(self._code)}I", self._registers, len(self._code), *self._code),
+                _INT.pack(len(self._kinds) + len(self._added)),
+                self._constants,
+                *[b"\x04%b%b\0" % (_SIZE.pack(len(name) + 1), name) for name in self._added],
+                _INT.pack(len(self._children)),
+                *[child.guarded() for child in self._children],
+                struct.pack(f"<i{len(self._lines)}ii", len(self._lines), *self._lines, len(self._locals)),
+                *[name + _SPAN.pack(start, end) for name, start, end in self._locals],
+                self._upvalue_names,
+            ]
+        )

@@ -1,0 +1,373 @@
+"""Runs Lua 5.1 scripts so that the same script on the same data does the same on every replica.
+
+A script's steps and memory are counted, never timed. ``lua/`` holds the library that scripts see, and bytecode.py the
+guards that are compiled into them. All of it is part of the meaning of a log entry: a change to a charge or to a single
+instruction moves the point where a script is stopped, and needs a new cluster version.
+
+Scripts run in one *shared* Lua state, because a new state takes milliseconds. Its garbage and its stack depend on this
+node's past, so it never decides that a script needs too much memory or too deep a stack. Such a script is restarted in
+a *private* state, which is the same on every replica. The commands that it already ran are not run again: it gets their
+recorded replies.
+
+lupa releases the GIL while Lua runs, so a long script blocks the event loop but not the heartbeat thread.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import cache
+from hashlib import sha1
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from lupa.lua51 import LuaRuntime
+
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import OK as OK_REPLY
+from raftkv.protocol.replies import Reply
+from raftkv.scripting.bytecode import instrument
+from raftkv.scripting.program import SEED, Call, Declaration, Log, May, Program
+from raftkv.scripting.values import (
+    CHARGE,
+    ENDED,
+    ERROR,
+    OK,
+    ROW,
+    c_string,
+    command_words,
+    error_reply,
+    from_lua,
+    measure,
+    to_integer,
+    to_lua,
+)
+
+
+class Limits(NamedTuple):
+    """The same on all nodes, or replicas would diverge."""
+
+    steps: int = 500_000_000
+    shared_kib: int = 24 * 1024
+    """Everything in the shared state, garbage included."""
+    private_kib: int = 256 * 1024
+    """What a script may hold."""
+
+
+LIMITS: Final = Limits()
+_FILES: Final = ("base", "patterns", "standard", "json", "bit", "struct", "msgpack", "redis", "run")
+_COMPILED_MAX: Final = 1000
+_STACK_WORDS_MAX: Final = 200
+"""More keys and arguments are passed as tables."""
+
+_WORD_STEPS: Final = 80
+_ITEM_STEPS: Final = 45
+_BYTES_PER_STEP: Final = 8
+_FREE_WORDS: Final = 3
+_FREE_BYTES: Final = 128
+"""Arguments and replies up to these sizes are covered by the fixed cost of a command (lua/redis.lua)."""
+_LONG_BYTES: Final = 1024
+_DEBT_MAX: Final = 10_000
+"""Smaller charges are collected here, and passed to Lua together."""
+_ITEM_BYTES: Final = 16
+
+_RESTART: Final = (ENDED, b"restart")
+_OK_VALUE: Final = (b"OK", OK)
+
+
+class _Charge(int):
+    """Steps that a command cost, among the recorded replies."""
+
+
+@cache
+def _source(name: str) -> bytes:
+    return Path(__file__).with_name("lua").joinpath(f"{name}.lua").read_bytes()
+
+
+@cache
+def _and_table() -> list[int]:
+    return [left & right for left in range(256) for right in range(256)]
+
+
+def _no_attributes(_value: object, _name: object, _setting: object = None) -> str:
+    raise AttributeError
+
+
+def _sha1(text: bytes) -> bytes:
+    return sha1(text).hexdigest().encode()  # noqa: S324 -- the name that Redis gives a script, no protection
+
+
+class _State:
+    """A Lua state with the script library."""
+
+    def __init__(self, host: dict[bytes, Callable[..., Any]], *, private: bool) -> None:
+        lua = LuaRuntime(
+            encoding=None,
+            register_eval=False,
+            register_builtins=False,
+            unpack_returned_tuples=True,
+            attribute_filter=_no_attributes,
+        )
+        self.table = lua.table_from
+        services = lua.table_from({**host, b"instrument": instrument, b"sha1": _sha1})
+        services[b"and_table"] = lua.table_from(_and_table())
+        core = lua.execute(_source("core"), services, *LIMITS, private, name=b"=prelude")
+        for name in _FILES:
+            lua.execute(_source(name), core, name=b"=prelude")
+        core[b"seal"]()
+        self.run, self.run_tables, self.examine = core[b"run"], core[b"run_tables"], core[b"examine"]
+        self.settle, self._compile = core[b"settle"], core[b"compile"]
+        self._compiled: dict[tuple[bytes, bool], Any] = {}
+
+    def chunk(self, program: Program) -> Any:
+        """The compiled program. Raises CommandError when it does not compile."""
+        key = program.code, program.function is None
+        chunk = self._compiled.get(key)
+        if chunk is None:
+            chunk = self._compile(program.code, b"@user_script" if program.function is None else b"@user_function")
+            if isinstance(chunk, tuple):
+                raise CommandError(chunk[1].decode("utf-8", "surrogateescape"))
+            if len(self._compiled) >= _COMPILED_MAX:
+                self._compiled.clear()
+                self.settle()
+            self._compiled[key] = chunk
+        return chunk
+
+
+class Engine:
+    """The interpreter of cluster version 4, for one state machine."""
+
+    def __init__(self, call: Call, may: May, log: Log) -> None:
+        self._call = call
+        self._may = may
+        self._log = log
+        self._shared: _State | None = None
+        self._private: _State | None = None
+        """Set while a restarted script runs."""
+        self._recorded: list[Reply] = []
+        """The replies and charges of this run's commands, in case it is restarted."""
+        self._recorded_bytes = 0
+        self._replay: deque[Reply] = deque()
+        self._lines_logged = self._lines_to_skip = 0
+        self._examining = False
+        self._debt = 0
+        self._taken: list[Any] = []
+        """Values that Lua sent ahead, because they are too many for one call."""
+        self._resp = 2
+        self._fault: BaseException | None = None
+
+    # ------------------------------------------------------------ runs
+    def check(self, program: Program) -> None:
+        """Raise CommandError, with Lua's message, when the program does not compile."""
+        self._shared_state().chunk(program)
+
+    def examine(self, program: Program) -> list[Declaration]:
+        """The functions that a library registers. Raises CommandError."""
+        self._examining = True
+        try:
+            row = self.run(program, [], 0)
+        finally:
+            self._examining = False
+        if isinstance(row, CommandError):
+            raise row
+        return [(name, flags.split(), text) for name, flags, text in zip(row[::3], row[1::3], row[2::3], strict=True)]
+
+    def run(self, program: Program, words: list[bytes], count: int) -> Reply:
+        """The script's reply, or the error that it raised. The first ``count`` words are keys.
+
+        Raises CommandError when it does not compile. Any other exception comes from a command or from this process.
+        """
+        self._recorded_bytes = self._lines_logged = 0
+        try:
+            result = self._enter(self._shared or self._shared_state(), program, words, count)
+            if type(result) is bytes or (type(result) is int and result < 1 << 62):
+                return result
+            if result == _RESTART:
+                result = self._restart(program, words, count)
+            return self._reply(program, result)
+        except CommandError:
+            raise
+        except BaseException:
+            self._shared = None  # it may have been left in the middle of anything
+            self._taken.clear()
+            raise
+        finally:
+            self._recorded.clear()
+
+    def charge(self, steps: int) -> None:
+        """Add to the cost of the command that the script is running."""
+        self._debt += steps
+        if self._private is None:
+            self._recorded.append(_Charge(steps))
+
+    def _new_state(self, *, private: bool) -> _State:
+        host: dict[bytes, Callable[..., Any]] = {
+            b"call": self._command,
+            b"take": self._take,
+            b"call_taken": lambda: self._command(*self._pop_taken()),
+            b"may_taken": lambda: self._shielded(self._check_acl, self._pop_taken()),
+            b"log": lambda level, text: self._shielded(self._write_log, level, text),
+            b"seed": lambda: 0 if self._examining else self._command(SEED),
+            b"set_resp": self._set_resp,
+        }
+        return _State(host, private=private)
+
+    def _shared_state(self) -> _State:
+        if self._shared is None:
+            self._shared = self._new_state(private=False)
+        return self._shared
+
+    def _enter(self, state: _State, program: Program, words: list[bytes], count: int) -> Any:
+        chunk = state.chunk(program)
+        self._resp, self._debt = 2, 0
+        size = sum(map(len, words))
+        if self._examining:
+            result = state.examine(chunk)
+        elif len(words) <= _STACK_WORDS_MAX:
+            result = state.run(chunk, program.function, size, count, *words)
+        else:
+            keys, arguments = state.table(words[:count]), state.table(words[count:])
+            result = state.run_tables(chunk, program.function, size, keys, arguments)
+        if self._fault is not None:
+            fault, self._fault = self._fault, None
+            raise fault
+        return result
+
+    def _restart(self, program: Program, words: list[bytes], count: int) -> Any:
+        if self._shared_state().settle() > LIMITS.shared_kib // 2:
+            self._shared = None  # its compiled scripts alone take too much
+        self._taken.clear()
+        self._replay.extend(self._recorded)
+        self._recorded.clear()
+        self._lines_to_skip = self._lines_logged
+        try:
+            self._private = self._new_state(private=True)
+            return self._enter(self._private, program, words, count)
+        finally:
+            self._private, self._lines_to_skip = None, 0
+            self._replay.clear()
+
+    def _reply(self, program: Program, result: Any) -> Reply:
+        if type(result) is not tuple:
+            return None if result is None else result if type(result) is bytes else to_integer(result)
+        kind = result[0]
+        if kind == OK:
+            return OK_REPLY
+        taken = self._pop_taken()
+        if kind == ROW:
+            return from_lua(iter([*taken, *result[1:]]))
+        if kind == ERROR:
+            _, text, source, line = result
+            text = c_string(text)
+            if source is not None and not self._examining:
+                text = b"%b script: %b, on %b:%d." % (text, program.digest, source, line)
+            return error_reply(text)
+        if result[1] == b"host":
+            raise MemoryError("Lua could not allocate memory")
+        limit = (
+            f"after {LIMITS.steps} steps" if result[1] == b"steps" else f"at {LIMITS.private_kib // 1024} MiB of memory"
+        )
+        return CommandError(
+            f"the script was stopped {limit}; what it wrote before stays script: {program.digest.decode()}"
+        )
+
+    # ------------------------------------------------------------ called by Lua
+    # No exception may leave these: the script could catch it. It is raised again once Lua has returned.
+    def _command(self, *values: Any) -> Any:
+        try:
+            size = 0
+            for value in values:
+                if type(value) is not bytes:
+                    words = command_words(values)
+                    size = sum(map(len, words))
+                    break
+                size += len(value)
+            else:
+                words = list(values)
+            if size > _FREE_BYTES or not 0 < len(words) <= _FREE_WORDS:
+                self._charge_for(words, size)
+            reply = self._replayed() if self._replay else self._execute(words)
+            if self._debt < _DEBT_MAX:
+                kind = type(reply)
+                if kind is int or (kind is bytes and len(reply) <= _FREE_BYTES):
+                    return reply
+                if reply is OK_REPLY:
+                    return _OK_VALUE
+                if reply is None and self._resp == 2:
+                    return False
+            return self._deliver(reply)
+        except CommandError as error:
+            return to_lua(error, 2, list)
+        except BaseException as error:  # noqa: BLE001 -- raised again by _enter
+            self._fault = error
+            return b"host", ENDED
+
+    def _charge_for(self, words: Sequence[bytes], size: int) -> None:
+        if not words:
+            raise CommandError("Please specify at least one argument for this redis lib call")
+        self._debt += len(words) * _WORD_STEPS + size // _BYTES_PER_STEP
+
+    def _execute(self, words: list[bytes]) -> Reply:
+        try:
+            reply = self._call(words)
+        except CommandError as error:
+            reply = CommandError(error.message, code=error.code)  # without the frames that its traceback holds
+        if self._private is None:
+            self._recorded.append(reply)
+        return reply
+
+    def _replayed(self) -> Reply:
+        while type(reply := self._replay.popleft()) is _Charge:
+            self._debt += reply
+        return reply
+
+    def _deliver(self, reply: Reply) -> tuple[Any, ...]:
+        """Charge for a reply, check that it fits, and convert it."""
+        items, size = measure(reply)
+        self._debt += items * _ITEM_STEPS + size // _BYTES_PER_STEP
+        memory = size + items * _ITEM_BYTES
+        self._recorded_bytes += memory
+        if self._private is None and self._recorded_bytes > LIMITS.shared_kib * 1024:
+            return b"restart", ENDED  # a private state records nothing
+        if memory > LIMITS.private_kib * 1024:
+            return b"memory", ENDED
+        values = to_lua(reply, self._resp, (self._private or self._shared_state()).table)
+        if self._debt < _DEBT_MAX and size <= _LONG_BYTES:
+            return values
+        debt, self._debt = self._debt, 0
+        return (debt, CHARGE, memory, *values)
+
+    def _shielded(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        try:
+            return function(*arguments)
+        except CommandError as error:
+            return to_lua(error, 2, list)
+        except BaseException as error:  # noqa: BLE001 -- raised again by _enter
+            self._fault = error
+            return b"host", ENDED
+
+    def _check_acl(self, values: list[Any]) -> tuple[Any, ...]:
+        words = command_words(values)
+        self._charge_for(words, sum(map(len, words)))
+        allowed = self._may(words)
+        if allowed is None:
+            raise CommandError("Invalid command passed to redis.acl_check_cmd()")
+        debt, self._debt = self._debt, 0
+        return debt, CHARGE, 0, bool(allowed)
+
+    def _write_log(self, level: int, text: bytes) -> None:
+        if self._lines_to_skip:
+            self._lines_to_skip -= 1
+        else:
+            self._lines_logged += 1
+            self._log(level, text)
+
+    def _take(self, *values: Any) -> None:
+        self._taken += values
+
+    def _pop_taken(self) -> list[Any]:
+        taken, self._taken = self._taken, []
+        return taken
+
+    def _set_resp(self, version: int) -> None:
+        self._resp = version

@@ -1,0 +1,187 @@
+"""Conversions between replies and Lua values, by Redis' rules.
+
+A reply goes into Lua as one value, or as a value and its kind. A short array goes as many values, because Lua builds
+the table faster than lupa does. What a script returns comes back as a flat row (lua/run.lua).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
+from typing import Any, Final
+
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import (
+    BigNumber,
+    ByProtocol,
+    Coordinate,
+    Named,
+    NilArray,
+    Pairs,
+    Reply,
+    SetReply,
+    Verbatim,
+)
+
+OK, ERROR, ROW, ENDED, CHARGE = range(1, 6)
+"""Kinds of values. lua/redis.lua and lua/run.lua have the same numbers."""
+_ROW_MAX: Final = 100
+_ONLY_BYTES: Final = frozenset({bytes})
+_PLAIN: Final = frozenset({bytes, int})
+_TABLE_ITEMS: Final = 10
+"""To make a table costs as much as this many items."""
+
+Table = Callable[[Any], Any]
+"""Makes a Lua table of a list or a dict."""
+
+
+# ------------------------------------------------------------------ into Lua
+def measure(reply: Reply) -> tuple[int, int]:
+    """The number of items in a reply and the bytes of its strings."""
+    if isinstance(reply, bytes):
+        return 1, len(reply)
+    if isinstance(reply, ByProtocol):
+        return measure(reply.resp2)
+    if isinstance(reply, dict):
+        reply = [*reply, *reply.values()]
+    elif isinstance(reply, Pairs):
+        reply = list(chain.from_iterable(reply))
+    elif not isinstance(reply, list | tuple):
+        return 5, 0
+    if _ONLY_BYTES.issuperset(map(type, reply)):
+        return _TABLE_ITEMS + len(reply), sum(map(len, reply))
+    items, size = _TABLE_ITEMS, 0
+    for one in reply:
+        more_items, more_size = (1, len(one)) if type(one) is bytes else measure(one)
+        items += more_items + 1
+        size += more_size
+    return items, size
+
+
+def to_lua(reply: Reply, resp: int, table: Table) -> tuple[Any, ...]:
+    """The values from which ``redis.call`` makes its result, while the script speaks RESP ``resp``."""
+    kind = type(reply)
+    if kind is list and len(reply) <= _ROW_MAX and _PLAIN.issuperset(map(type, reply)):
+        return (0, ROW, *reply)
+    if kind is str:
+        return _bytes(reply), OK
+    if isinstance(reply, CommandError):
+        return _bytes(str(reply)), ERROR
+    return (_value(reply, resp, table),)
+
+
+def _bytes(text: str) -> bytes:
+    return text.encode("utf-8", "surrogateescape")
+
+
+def _value(reply: Reply, resp: int, table: Table) -> Any:
+    if type(reply) in _PLAIN:
+        return reply
+    if isinstance(reply, list | tuple | dict):
+        return _aggregate(reply, resp, table)
+    if reply is None or isinstance(reply, NilArray):
+        return False if resp == 2 else None
+    if isinstance(reply, bool):
+        return int(reply) if resp == 2 else reply
+    if isinstance(reply, float):
+        text = reply.text if isinstance(reply, Coordinate) else b"%.17g" % reply
+        return text if resp == 2 else table({b"double": float(text)})
+    if isinstance(reply, str | CommandError):
+        return table({b"ok" if isinstance(reply, str) else b"err": _bytes(str(reply))})
+    if isinstance(reply, ByProtocol):
+        return _value(reply.resp2 if resp == 2 else reply.resp3, resp, table)
+    if isinstance(reply, Verbatim):
+        fields = {b"string": reply.text, b"format": reply.kind.encode()}
+        return reply.text if resp == 2 else table({b"verbatim_string": table(fields)})
+    return bytes(reply)
+
+
+def _aggregate(reply: Any, resp: int, table: Table) -> Any:
+    if resp == 2:
+        if isinstance(reply, dict | Pairs):
+            reply = list(chain.from_iterable(reply.items() if isinstance(reply, dict) else reply))
+    elif isinstance(reply, dict | Named):
+        pairs = reply.items() if isinstance(reply, dict) else reply
+        return table({b"map": table({_value(key, resp, table): _value(one, resp, table) for key, one in pairs})})
+    elif isinstance(reply, SetReply):
+        return table({b"set": table({_value(one, resp, table): True for one in reply})})
+    if _PLAIN.issuperset(map(type, reply)):
+        return table(reply)
+    return table([_value(one, resp, table) for one in reply])
+
+
+def command_words(values: Sequence[Any]) -> list[bytes]:
+    """The arguments of ``redis.call``, with numbers as Redis writes them. Raises CommandError for other types."""
+    return [value if type(value) is bytes else _number_word(value) for value in values]
+
+
+def _number_word(value: Any) -> bytes:
+    if type(value) is int and -(10**17) < value < 10**17:
+        return b"%d" % value
+    if type(value) in {int, float}:
+        return b"%.17g" % value
+    raise CommandError("Lua redis lib command arguments must be strings or integers")
+
+
+# ------------------------------------------------------------------ out of Lua
+_ARRAY, _STATUS, _FAILURE, _DOUBLE, _MAP, _SET, _BOOLEAN, _BIG, _VERBATIM = range(1, 10)
+_INT64: Final = 1 << 63
+_LINE_BREAKS: Final = bytes.maketrans(b"\r\n", b"  ")
+_KEY_TYPES: Final = frozenset({bytes, int, str})
+
+
+def to_integer(value: float) -> int:
+    """A Lua number as the integer that Redis replies."""
+    return int(value) if math.isfinite(value) and -_INT64 <= value < _INT64 else -_INT64
+
+
+def from_lua(row: Iterator[Any]) -> Reply:
+    """The next reply in a flattened row."""
+    value = next(row)
+    kind = type(value)
+    if kind is bytes or (kind is int and value < _INT64):
+        return value
+    if value is not True:
+        return None if value is False else to_integer(value)
+    kind, count = next(row), next(row)
+    if kind == _ARRAY:
+        return [from_lua(row) for _ in range(count)]
+    if kind == _MAP:
+        return _map([(from_lua(row), from_lua(row)) for _ in range(count)])
+    if kind == _SET:
+        return SetReply([from_lua(row) for _ in range(count)])
+    return bool(count) if kind == _BOOLEAN else _special(kind, row)
+
+
+def _special(kind: int, row: Iterator[Any]) -> Reply:
+    text: bytes = next(row)
+    if kind == _STATUS:
+        return c_string(text).decode("utf-8", "surrogateescape")
+    if kind == _FAILURE:
+        return error_reply(c_string(text))
+    if kind == _DOUBLE:
+        return float(text)
+    if kind == _BIG:
+        return BigNumber(text.translate(_LINE_BREAKS))
+    name = c_string(text)[:3].ljust(3)
+    return Verbatim(next(row), name.decode() if name.isascii() else "txt")
+
+
+def _map(pairs: list[tuple[Reply, Reply]]) -> Reply:
+    """A dict, unless keys are aggregates or became equal, as 1.1 and 1.2 do."""
+    if _KEY_TYPES.issuperset([type(key) for key, _ in pairs]) and len(found := dict(pairs)) == len(pairs):
+        return found
+    return ByProtocol(list(chain.from_iterable(pairs)), Named(pairs))
+
+
+def c_string(text: bytes) -> bytes:
+    """The text up to its first zero byte, which is all that Redis sends of a status or an error."""
+    return text.partition(b"\0")[0]
+
+
+def error_reply(text: bytes) -> CommandError:
+    """The error whose line is ``text``; the first word is its code."""
+    line = text.decode("utf-8", "surrogateescape")
+    code, _, message = line.partition(" ")
+    return CommandError(message, code=code if message else line)

@@ -1,0 +1,64 @@
+"""Generated scripts answer as on redis-server, and alike on replicas with different pasts."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator
+from random import Random
+
+import pytest
+
+from raftkv.scripting import engine
+from raftkv.versions import LATEST
+from tests.differential.harness import redis_server, see
+from tests.differential.lua_programs import SHOW, library_call, program
+from tests.differential.resp import Connection
+from tests.unit.script_replica import Replica
+
+pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
+
+
+@pytest.fixture(scope="module")
+def oracle(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Connection]:
+    with redis_server(tmp_path_factory.mktemp("redis")) as port:
+        connection = Connection(port)
+        yield connection
+        connection.close()
+
+
+def other_replica(monkeypatch: pytest.MonkeyPatch) -> Replica:
+    """A replica with a past, which matches all patterns in Lua where the first leaves short texts to C."""
+    source = engine._source
+    with monkeypatch.context() as patch:
+        patch.setattr(engine, "_source", lambda name: source(name).replace(b"PATTERN_MAX = 200", b"PATTERN_MAX = -1"))
+        replica = Replica(LATEST)
+        replica.eval("local t = {} for i = 1, 3000 do t[{}] = 'k' .. i end local function f() f() end pcall(f)")
+    return replica
+
+
+def compare(oracle: Connection, other: Replica, generate: Callable[[Random], str], seeds: range) -> None:
+    """``other`` runs the scripts in the opposite order."""
+    scripts = [generate(Random(seed)) for seed in seeds]
+    expected = oracle.ask([[b"EVAL", script.encode(), b"0"] for script in scripts])
+    rows = list(zip(seeds, scripts, expected, strict=True))
+    for replica, order in ((Replica(LATEST), rows), (other, rows[::-1])):
+        for seed, script, wanted in order:
+            assert wanted[0] == "bulk", f"{generate.__name__}({seed}) is no valid script: {wanted}"
+            assert see(replica.eval(script), 2) == wanted, f"{generate.__name__}({seed}):\n{script.removeprefix(SHOW)}"
+
+
+@pytest.mark.parametrize(("generate", "count"), [(library_call, 1200), (program, 100)])
+def test_generated_scripts(
+    oracle: Connection, monkeypatch: pytest.MonkeyPatch, generate: Callable[[Random], str], count: int
+) -> None:
+    compare(oracle, other_replica(monkeypatch), generate, range(count))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("generate", "count"), [(library_call, 200_000), (program, 20_000)])
+def test_many_generated_scripts(
+    oracle: Connection, monkeypatch: pytest.MonkeyPatch, generate: Callable[[Random], str], count: int
+) -> None:
+    for first in range(0, count, 2000):
+        oracle.ask([[b"SCRIPT", b"FLUSH"]])
+        compare(oracle, other_replica(monkeypatch), generate, range(first, first + 2000))
