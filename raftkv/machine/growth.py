@@ -53,7 +53,7 @@ _Place: TypeAlias = tuple[Database, bytes]
 class GrowthLimit:
     """Counts what commands add to the data, and acts above the ceiling.
 
-    ``runner`` runs the commands of scripts. ``on_full`` is called when no room can be made.
+    ``runner`` runs transactions. ``on_full`` is called when no room can be made.
     """
 
     def __init__(self, runner: Gate, on_full: Callable[[], None]) -> None:
@@ -112,7 +112,7 @@ class GrowthLimit:
 
     def _is_above(self, context: Context, commands: Sequence[Argv]) -> bool:
         """Only tracked commands may lead to a check: another replica may run the others without coming here."""
-        if self._excess <= 0 or self._depth or context.full or context.version < V4:
+        if self.ceiling is None or self.grown <= self.ceiling or self._depth or context.full or context.version < V4:
             return False
         return any(argv[0].upper() in _NEEDING_ROOM for argv in commands)
 
@@ -167,7 +167,7 @@ class GrowthLimit:
         return replies
 
     def _run_script(self, run: Run, context: Context, argv: Argv) -> list[Reply]:
-        gate, context.gate = context.gate, context.gate or self._runner
+        gate, context.gate = context.gate, context.gate or _CountingGate(self, run)
         self._in_script = True
         self._depth += 1
         try:
@@ -186,9 +186,10 @@ class GrowthLimit:
 
     def _run_amplifying(self, run: Run, context: Context, argv: Argv) -> list[Reply]:
         before = {place: _sketch(*place) for place in _places(context, argv)}
-        indexes = _index_bytes(context.db)
+        database = context.db
+        indexes = _index_bytes(database)
         replies = run(context, (argv,))
-        self.grown += _index_bytes(context.db) - indexes
+        self.grown += _index_bytes(database) - indexes
         for place, (old_bytes, old) in before.items():
             new_bytes, new = _sketch(*place)
             growth = new_bytes - old_bytes + (0 if new is old else element_bytes(new) - element_bytes(old))
@@ -202,6 +203,18 @@ class GrowthLimit:
         self.grown += size
 
 
+class _CountingGate:
+    """Takes the commands of a script to :meth:`GrowthLimit.measure`, where no other gate does."""
+
+    __slots__ = ("_limit", "_run")
+
+    def __init__(self, limit: GrowthLimit, run: Run) -> None:
+        self._limit, self._run = limit, run
+
+    def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
+        return self._limit.measure(self._run, context, commands)
+
+
 def _places(context: Context, argv: Argv) -> list[_Place]:
     """The keys that a command may write."""
     try:
@@ -211,7 +224,8 @@ def _places(context: Context, argv: Argv) -> list[_Place]:
         return []
     if command.name == "COPY" and len(argv) > 4:  # it may name another database
         return [(database, argv[2]) for database in context.keyspace.databases]
-    return [(context.db, key) for key in keys]
+    selected = context.db
+    return [(selected, key) for key in keys]
 
 
 def _sketch(database: Database, key: bytes) -> tuple[int, Any]:

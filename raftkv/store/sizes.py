@@ -36,9 +36,9 @@ def direct_bytes(key: bytes, value: Any) -> int:
     if value is None:
         return 0
     size = KEY_BYTES + len(key)
-    if isinstance(value, Stream):
-        return size + _PENDING_BYTES * sum(map(len, value.groups.values()))
-    return size if is_container(value) else size + len(value)
+    if type(value) is bytes or type(value) is Document:
+        return size + len(value)
+    return size + _PENDING_BYTES * sum(map(len, value.groups.values())) if type(value) is Stream else size
 
 
 def element_bytes(value: Any) -> int:

@@ -243,6 +243,7 @@ def test_replicas_with_different_pasts_decide_alike(evictable):
     """Random commands under ceilings so low that most entries reach them."""
     rng, stopped = Random(evictable), 0
     nodes = [Node(quick=False, maxmemory="1gb"), Node(), Node()]
+    nodes[1].machine.observe(Changes(nodes[1].machine, Interests()), wanted=True)
     for step in range(120):
         grown = nodes[0].machine.runner.growth.grown
         orders = [filling(full=False), capping(0, grown + rng.randrange(600), evictable)][: 1 + (step % 3 == 0)]
