@@ -56,6 +56,10 @@ class Runner:
         """Memory is: the same commands are refused, unless their context says otherwise."""
         self.refuse(None)
         self.growth = GrowthLimit(self, lambda: self.fill(full=True))
+        self._brief = frozenset(
+            name for name, one in TABLE.items() if "fast" in one.flags or (one.write and one.group == "string")
+        )
+        """Commands whose replies copy no large value. A pipeline must not hold the replies of many others at once."""
         self.observers: Sequence[Observer] = ()
         """Without any, no command pays for there being such a thing."""
         self.serve: Callable[[Context], None] | None = None
@@ -198,13 +202,15 @@ class Runner:
                 raise InvariantError(f"{count} commands are missing of those that a log entry declares")
             together *= 2
             count -= len(commands)
-            replies = self.run(context, commands)
-            if proto:
-                answered = self._encoded(commands, replies, proto, room - size, writes=writes)
-                parts.append(answered.replies)
-                size += answered.size
-                misses += answered.misses
-                errors += answered.errors
+            brief = self._brief.issuperset([argv[0] for argv in commands])
+            for some in (commands,) if brief else ([argv] for argv in commands):
+                replies = self.run(context, some)
+                if proto:
+                    answered = self._encoded(some, replies, proto, room - size, writes=writes)
+                    parts.append(answered.replies)
+                    size += answered.size
+                    misses += answered.misses
+                    errors += answered.errors
         if at != len(raw):
             raise InvariantError(f"{len(raw) - at} bytes stand behind the commands that a log entry declares")
         if size > room:  # nobody gets them: joining a quarter of a gigabyte could cost a leader its office

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from random import Random
 
 import pytest
 
 from raftkv import fast
-from raftkv.commands.registry import all_commands
+from raftkv.commands.registry import Context, all_commands
 from raftkv.config.declared import POLICIES
 from raftkv.config_values import MIB
 from raftkv.errors import CommandError, OutOfMemoryError
@@ -263,3 +264,19 @@ def test_replicas_with_different_pasts_decide_alike(evictable):
 
 def test_a_ceiling_that_is_no_number_is_an_error():
     assert isinstance(Node().apply(capping(0, 1 << 70))[0], CommandError)
+
+
+# ------------------------------------------------------------------ replies
+@pytest.mark.parametrize("proto", [2, 0], ids=["answered", "unanswered"])
+@pytest.mark.parametrize("line", ["GETRANGE source 1 -1", "DUMP source"])
+def test_a_pipeline_holds_one_copied_value_at_a_time(line, proto):
+    machine = Node().machine
+    context = Context(machine.keyspace, 0, 1)
+    machine.runner.run(context, [STRING[0].encode().split()])
+    tracemalloc.start()
+    try:
+        machine.runner.answer(context, commands(*[line] * 63).data, 63, proto, 1024)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 4 * MIB
