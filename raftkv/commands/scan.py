@@ -21,6 +21,7 @@ from raftkv.commands.scan_args import COUNT_DEFAULT, parse_cursor
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Database, type_name
 from raftkv.store.slots import SLOTS
+from raftkv.versions import V4
 
 _DRAWS: Final = 100
 """RANDOMKEY draws that hit an expired key before it looks for a live one in order."""
@@ -84,7 +85,8 @@ def scan(ctx: Context, argv: Argv) -> Reply:
     while slot < SLOTS and visited < options.count:
         if db.bucket(slot):
             names = db.keys_in_slot(slot)
-            visited += len(names)
+            # Expired keys count too, or one call would walk through all that wait to be removed.
+            visited += len(db.bucket(slot) if ctx.version >= V4 else names)
             found += _filtered(db, names, options)
         slot += 1
     return [b"%d" % slot if slot < SLOTS else b"0", found]

@@ -118,6 +118,14 @@ def test_older_entries_remove_what_they_did_when_they_were_written():
     assert [machine.keyspace[number].size for number in (0, 1)] == [800, 500]
 
 
+@pytest.mark.parametrize(("version", "ends"), [(V3, True), (V4, False)])
+def test_scan_does_not_walk_through_the_whole_backlog(version, ends):
+    machine = StateMachine()
+    apply(machine, 0, expiring(2 * WORK_PER_ENTRY), version=version)
+    ((cursor, keys),) = apply(machine, 10, ["SCAN 0 COUNT 10"], version=version)
+    assert (cursor == b"0", keys) == (ends, [])
+
+
 def test_replicas_with_different_pasts_remove_the_same_keys_and_report_each_once():
     rng, heard = Random(1), []
     machines = [StateMachine(), StateMachine(answers_all=False), StateMachine()]
