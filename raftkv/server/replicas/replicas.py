@@ -1,4 +1,4 @@
-"""The first copy: an RDB file that a forked child writes into a pipe, as the state is at the fork.
+"""The first copy: an RDB file that a forked child writes into a socket, as the state is at the fork.
 
 What changes from that moment on is noted, and sent after it (:mod:`raftkv.server.replicas.follower`).
 """
@@ -9,6 +9,7 @@ import asyncio
 import os
 import secrets
 import signal
+import socket
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -87,7 +88,9 @@ class Replicas:
         try:
             await self._caught_up()
             follower = Follower(client, lambda: self._machine.keyspace, self._clock.monotonic, modules=self._modules)
-            await self._copy(follower, announced=announced)
+            ours, theirs = socket.socketpair()
+            with ours, theirs:
+                await self._copy(follower, ours, theirs, announced=announced)
         except ConnectionError:
             client.close()
         finally:
@@ -107,26 +110,25 @@ class Replicas:
         if error is not None:
             raise CommandError(error.message, code="NOMASTERLINK")  # for which a Redis server asks again
 
-    async def _copy(self, follower: Follower, *, announced: bool) -> None:
+    async def _copy(self, follower: Follower, ours: socket.socket, theirs: socket.socket, *, announced: bool) -> None:
         client = follower.client
         wishes = client.replica or Replica()
         began = self._clock.monotonic()
         # No turn of the loop lies between the fork and the first change that is noted.
-        out, into = os.pipe()
+        into = theirs.fileno()
         sized = not wishes.eof
         try:
             child = forked.start("a copy for Redis", lambda: self._write(into, wishes, sized=sized), {into})
         except OSError as error:
-            os.close(out)
             raise CommandError(f"no process can be started for a copy: {error.strerror}") from error
         finally:
-            os.close(into)
+            theirs.close()
         if not wishes.rdb_only:
             self._followers.append(follower)
             self._listen()
         self._log.info("a copy for Redis begins", client=client.address)
         try:
-            size = await self._transfer(follower, out, child, announced=announced, sized=sized)
+            size = await self._transfer(follower, ours, child, announced=announced, sized=sized)
         except BaseException:
             with suppress(ProcessLookupError):
                 os.kill(child, signal.SIGKILL)
@@ -163,27 +165,25 @@ class Replicas:
                 while rest:
                     rest = rest[os.write(pipe, rest) :]
 
-    async def _transfer(self, follower: Follower, pipe: int, child: int, *, announced: bool, sized: bool) -> int:
+    async def _transfer(
+        self, follower: Follower, source: socket.socket, child: int, *, announced: bool, sized: bool
+    ) -> int:
         """From the child to the client; how many bytes. Raises ConnectionError when either of them ends too early."""
-        reader = asyncio.StreamReader(PIECE_BYTES)
-        transport, _ = await asyncio.get_running_loop().connect_read_pipe(
-            lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(pipe, "rb", 0)
-        )
+        # No transport: if its set-up is cancelled, uvloop closes the descriptor, and its file object closes it again.
+        source.setblocking(False)
+        receive = partial(asyncio.get_running_loop().sock_recv, source)
         mark = secrets.token_hex(MARK_BYTES).encode()
-        try:
-            head = b"+FULLRESYNC %s 0\r\n" % self._run_id.encode() if announced else b""
-            try:
-                size = int.from_bytes(await reader.readexactly(SIZE_BYTES), "big") if sized else 0
-            except asyncio.IncompleteReadError:
-                raise ConnectionError("the copy could not be written") from None
-            await follower.put(head + (b"$%d\r\n" % size if sized else b"$EOF:%s\r\n" % mark))
-            sent = 0
-            while piece := await reader.read(PIECE_BYTES):
-                await follower.put(piece)
-                sent += len(piece)
-        finally:
-            transport.close()
-        while (status := forked.ended(child)) is None:  # noqa: ASYNC110 -- its pipe is closed: it ends now, and no event says so
+        head = b"+FULLRESYNC %s 0\r\n" % self._run_id.encode() if announced else b""
+        size = await receive(SIZE_BYTES) if sized else b""  # the child writes it in one piece
+        if sized and len(size) < SIZE_BYTES:
+            raise ConnectionError("the copy could not be written")
+        await follower.put(head + (b"$%d\r\n" % int.from_bytes(size, "big") if sized else b"$EOF:%s\r\n" % mark))
+        sent = 0
+        while piece := await receive(PIECE_BYTES):
+            await follower.put(piece)
+            sent += len(piece)
+            await asyncio.sleep(0)  # neither call has to wait, and other clients need their turn
+        while (status := forked.ended(child)) is None:  # noqa: ASYNC110 -- its socket is closed: it ends now, and no event says so
             await asyncio.sleep(0.001)
         if status:
             self._log.error("a copy for Redis could not be written", reason=str(forked.failure(status) or "see above"))
