@@ -233,9 +233,9 @@ def test_a_pipeline_is_refused_when_no_key_may_be_evicted():
 
 def test_one_large_write_among_ordinary_ones_leaves_the_choice_to_the_leader():
     node = Node(maxmemory=LIMIT, maxmemory_policy="allkeys-lru")
-    node.lead(sets("key", 6000))
+    node.lead(sets("key", 4500))
     node.lead(commands("SETRANGE large 1500000 x"), sets("more", 10))
-    assert node.machine.memory.evicted_keys == 0
+    assert node.machine.memory.headroom < 0 == node.machine.memory.evicted_keys
 
 
 # ------------------------------------------------------------------ replicas
