@@ -21,7 +21,7 @@ from raftkv.commands.registry import Context
 from raftkv.eventual.exchange import Exchange, Limits
 from raftkv.eventual.operations import Told
 from raftkv.eventual.runner import EventualRunner
-from raftkv.eventual.saved import entry_of, replay
+from raftkv.eventual.saved import VERSION, entry_of, replay
 from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.store import Store
 from raftkv.protocol.replies import Reply
@@ -54,12 +54,15 @@ class Node:
 
     lives = 0
 
-    def __init__(self, wall: Wall, name: int = 0, skew_ms: int = 0, *, strict: bool = False) -> None:
+    def __init__(
+        self, wall: Wall, name: int = 0, skew_ms: int = 0, *, strict: bool = False, form: int = VERSION
+    ) -> None:
         self.name = name
         self.wall = wall
         self.skew_ms = skew_ms
         replica = bytes([name]) + self.next_life().to_bytes(5, "big")
         self.store = Store(replica, lambda: wall.ms + self.skew_ms)
+        self.store.format = form
         self.store.open(DATABASE)
         self.runner = EventualRunner(self.store, self.tell, strict=strict)
         self.commands = 0
@@ -75,15 +78,19 @@ class Node:
 
     def run(self, *words: Any) -> Reply:
         """One command."""
+        return self.transaction([words])[0]
+
+    def transaction(self, commands: Iterable[Sequence[Any]]) -> list[Reply]:
+        """Commands whose changes are captured together."""
         keyspace = self.store.keyspace
         keyspace.now_ms = self.store.clock.now_ms
         self.commands += 1
         rng = Random(self.commands)  # noqa: S311 -- seeded on purpose
         context = Context(keyspace, DATABASE, self.commands, rng, self.runner)
-        argv = [word if isinstance(word, bytes) else str(word).encode() for word in words]
-        (reply,) = self.runner.run(context, [argv])
+        argvs = [[word if isinstance(word, bytes) else str(word).encode() for word in words] for words in commands]
+        replies = self.runner.run(context, argvs)
         self.runner.finish(DATABASE)
-        return reply
+        return replies
 
     # ---------------------------------------------------------------- what is there
     def content(self) -> dict[bytes, Any]:
@@ -111,7 +118,7 @@ class Member(Node):
     """A node with its exchange, and the log that it left behind when it was last killed."""
 
     def __init__(self, world: EventualWorld, name: str, entries: Sequence[bytes] = ()) -> None:
-        super().__init__(world.wall, world.names.index(name))
+        super().__init__(world.wall, world.names.index(name), form=world.form)
         self.world = world
         self.id = name
         self.entries: list[bytes] = []
@@ -125,7 +132,7 @@ class Member(Node):
         self.exchange.publish(told)
 
     def _write(self, records: list[bytes]) -> None:
-        self.entries.append(entry_of(records))
+        self.entries.append(entry_of(records, self.store.format))
 
     def _send(self, peer: str, data: bytes) -> bool:
         return self.world.send(self.id, peer, data)
@@ -134,7 +141,11 @@ class Member(Node):
 class EventualWorld:
     """Virtual time; each link keeps its order, until it breaks."""
 
-    def __init__(self, seed: object, nodes: int = 3, latency_s: float = 0.002, **limits: Any) -> None:
+    def __init__(
+        self, seed: object, nodes: int = 3, latency_s: float = 0.002, form: int = VERSION, **limits: Any
+    ) -> None:
+        self.form = form
+        """The format that members write when they start."""
         self.random = Random(str(seed))  # noqa: S311 -- seeded on purpose
         self.wall = Wall()
         self.now = 0.0
@@ -186,6 +197,17 @@ class EventualWorld:
         for one in up:
             self.heal(name, one)
 
+    def replace(self, name: str) -> None:
+        """Remove a member from the cluster and add one with an empty disk in its place, not yet connected."""
+        others = [one for one in self.names if one != name]
+        for one in others:
+            self.sever(name, one)
+            exchange = self.members[one].exchange
+            staying = [peer for peer in exchange.peers if peer != name]
+            exchange.set_members(staying, self.now)
+            exchange.set_members([*staying, name], self.now)
+        self.members[name] = Member(self, name)
+
     # ---------------------------------------------------------------- time
     def step(self, seconds: float = STEP_S) -> None:
         """Let time pass."""
@@ -197,7 +219,8 @@ class EventualWorld:
                 self.members[b].exchange.receive(a, waiting.popleft()[1], self.now)
         for member in self.members.values():
             member.exchange.step(self.now)
-            member.exchange.forget(self.now)
+            while member.exchange.forget(self.now):
+                pass
 
     def settle(self, seconds: float = 8.0) -> None:
         """Everybody talks to everybody, for so long."""

@@ -434,6 +434,9 @@ def _delete_at(items: Elements, offsets: list[int]) -> None:
     if len(offsets) == 1:
         del items[offsets[0]]
         return
+    if hasattr(items, "delete_at"):  # a list of an eventual database, whose other elements must keep their identity
+        items.delete_at(offsets)
+        return
     # Deleting one by one would shift the rest once for each; copying what stays is one pass.
     old, start = list(items), 0
     items.clear()

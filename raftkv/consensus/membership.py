@@ -102,6 +102,8 @@ class Membership:
         """Nodes that were admitted, and would not be by the configuration as it is now: what they say does not
         count."""
         self._catch_up: dict[str, _CatchUp] = {}
+        self.removed = False
+        """This node has learned, from the log or from a member, that it was removed."""
         self._hindrance = ""
         self._register_due = 0.0
         self._leave_due = -1e9
@@ -203,6 +205,7 @@ class Membership:
             self._changes = [one for one in self._changes if one.index > index]
         mine = self._applied.get(self._core.node_id)
         if mine is None and self.disk and self.disk in self._applied.removed:
+            self.removed = True
             self._core.halt(
                 f"this node was removed from the cluster by entry {index}; its data directory may be deleted"
             )
@@ -263,6 +266,7 @@ class Membership:
     def refused(self, peer: str, reason: str) -> None:
         """Another member does not admit this node."""
         if reason == "removed":
+            self.removed = True
             self._core.halt(f"this node was removed from the cluster ({peer} says); its data directory may be deleted")
         elif reason == "foreign disk" and self._waits_to_join:
             self._place_taken_until = self._core.monotonic() + PLACE_TAKEN_S

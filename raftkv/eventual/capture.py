@@ -9,12 +9,23 @@ from raftkv.eventual import figures
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.contents import PLAIN, TEXT, Content, made_of
 from raftkv.eventual.entries import Entry
-from raftkv.eventual.operations import FOREVER, Anchor, Change, Life, Operation, Part, Payload
+from raftkv.eventual.operations import (
+    BIRTH,
+    FOREVER,
+    KEY_TTLS,
+    WHOLE_KEY,
+    Anchor,
+    Change,
+    Life,
+    Operation,
+    Part,
+    Payload,
+)
 from raftkv.eventual.stamps import Stamp, Vector
 from raftkv.eventual.view import View
 
 ANCHORS: Final = 3
-"""So many elements stand for a container when it gets a deadline."""
+"""So many elements stand for a container when it gets a deadline in format 1."""
 WIPED_MIN: Final = 16
 """From so many elements on, a removal says "all that was heard of" instead of naming each write."""
 
@@ -23,20 +34,27 @@ class Capture:
     """What became of one key, whose ``entry`` is as it was before. ``sums``: the command has added to numbers."""
 
     def __init__(
-        self, view: View, key: bytes, entry: Entry, *, written: bool, sums: bool, before: bytes | None
+        self, view: View, key: bytes, entry: Entry, form: int, *, written: bool, sums: bool, before: bytes | None
     ) -> None:
         self.view = view
         self.key = key
         self.entry = entry
+        self.form = form
+        """The format of the operation."""
         self.value: Any = view.raw(key)
         self.sums = sums
         self.before = before
         """The string that was added to."""
+        self.at_ms = entry.at_ms
+        """The deadline before the change."""
         self.content = self._content()
+        self.created = self.content is not None and self.content is not entry.contents.get(self.content.kind)
+        self.emptied = not written and any(one.touched and not one.alive for one in entry.contents.values())
+        """The last element was removed, as opposed to the key being deleted."""
         text = entry.contents.get(TEXT)
-        several = text is not None and len(text.cell(b"").writes) > 1
+        several = form < KEY_TTLS and text is not None and len(text.cell(b"").writes) > 1
         self.written = (written or several) and not (sums and before is not None)
-        """A deadline is set for one string: if there are two, the one that is shown is meant, and written anew."""
+        """In format 1 a deadline is set for one string: if there are two, the one that is shown is written anew."""
 
     def _content(self) -> Any:
         """The container, if there is one; what a command has made becomes one that notes its changes."""
@@ -53,8 +71,23 @@ class Capture:
                 made.touched.setdefault(element, None)
         return made
 
-    def operation(self, number: int, stamp: Stamp, seen: Vector) -> Operation | None:
-        """None if nothing has changed. ``seen``: of what this shard has heard."""
+    def commit(self, number: int, stamp: Stamp, seen: Vector) -> Operation | None:
+        """Apply the changes to the entry, and return them as an operation; None if there are none.
+
+        ``seen``: of what this shard has heard.
+        """
+        parts = self._parts(stamp)
+        context = list(seen.values()) if any(part.wiped for part in parts) else []
+        operation = Operation(stamp, number, self.key, parts, None, context)
+        if self.content is not None:
+            self.entry.contents[self.content.kind] = self.content
+        self.entry.apply(operation, self.view.home)
+        operation.life = self._life(operation)
+        if operation.life is not None:
+            self.entry.live(operation.life, stamp)
+        return operation if parts or operation.life is not None else None
+
+    def _parts(self, stamp: Stamp) -> list[Part]:
         stays = TEXT if type(self.value) is bytes else None if self.content is None else self.content.kind
         parts = [_gone(kind, one) for kind, one in self.entry.contents.items() if kind != stays]
         if type(self.value) is bytes:
@@ -62,14 +95,11 @@ class Capture:
         elif self.content is not None:
             touched = self.content.touched.items()
             parts.append(Part(self.content.kind, [self._change(self.content, one, old, stamp) for one, old in touched]))
+        if self.form >= KEY_TTLS and (self.created or self.content is None):
+            parts.append(Part(BIRTH, [Change(b"", b"" if self.created else None, list(self.entry.births))]))
         for part in parts:
             part.changes = [one for one in part.changes if _says_something(one)]
-        parts = [part for part in parts if part.changes or part.wiped]
-        life = self._life(stamp)
-        if not parts and life is None:
-            return None
-        context = list(seen.values()) if any(part.wiped for part in parts) else []
-        return Operation(stamp, number, self.key, parts, life, context)
+        return [part for part in parts if part.changes or part.wiped]
 
     def _text(self, stamp: Stamp) -> list[Change]:
         text: Content = self.entry.content(TEXT, self.view.home, self.key)
@@ -89,42 +119,61 @@ class Capture:
         base = 0 if old is None else content.numbers.read(old)
         if total is None or base is None or not figures.can_pack(total):
             return cell.overwrite(element, value)  # an infinite score, or a number with thousands of digits
+        if not total and repr(value) == "-0.0":
+            return cell.overwrite(element, value)  # a sum has no negative zero
         if old is not None:
             return cell.add(element, stamp, total - base) or cell.overwrite(element, value)
         begun = cell.overwrite(element, None)
         begun.total = (stamp, figures.packed(total))
         return begun
 
-    def _life(self, stamp: Stamp) -> Life | None:
-        at_ms, entry = self.view.expiries.get(self.key, 0), self.entry
-        gone = list(entry.deadlines)
-        if self.value is None or (self.written and not at_ms):
-            return Life(gone) if gone else None
-        if not self.written and entry.at_ms == at_ms and (not at_ms or self._stays(at_ms)):
+    def _life(self, operation: Operation) -> Life | None:
+        """What gives the entry, to which the parts have been applied, the deadline that commands left in the view."""
+        entry, stamp = self.entry, operation.stamp
+        at_ms = self.view.expiries.get(self.key, 0)
+        if not at_ms and not entry.deadlines:
             return None
-        return Life(gone, at_ms or FOREVER, self._anchors(stamp))
+        at_ms += at_ms == FOREVER  # a client chose this very millisecond
+        gone = list(entry.deadlines)
+        if self.value is None:
+            # An element that another node adds to an emptied container still expires with it.
+            return None if self.emptied or not gone else Life(gone)
+        rewritten = self.content is None and stamp in entry.contents[TEXT].cell(b"").writes
+        if self.created or self.written or rewritten:
+            if not at_ms:
+                return Life(gone)
+            if rewritten:
+                return Life(gone, at_ms, [(b"", stamp)])
+        else:
+            entry.tidy()
+            anchored = self.content is not None and any(WHOLE_KEY not in over for _, over in entry.deadlines.values())
+            if entry.deadlines and self.at_ms == entry.at_ms == at_ms and not (anchored and self.form >= KEY_TTLS):
+                return None
+        if self.form >= KEY_TTLS:
+            return Life(gone, at_ms or FOREVER, [WHOLE_KEY, *((b"", one) for one in entry.identity)])
+        return Life(gone, at_ms or FOREVER, self._anchors(operation))
 
-    def _stays(self, at_ms: int) -> bool:
-        """Whether something is left of what the deadline was set for."""
-        touched = {} if self.content is None or self.sums else self.content.touched
-        over = [anchor for when, over in self.entry.deadlines.values() if when == at_ms for anchor in over]
-        return any(element not in touched for element, _ in over)
-
-    def _anchors(self, stamp: Stamp) -> list[Anchor]:
-        """What a deadline is set for now."""
+    def _anchors(self, operation: Operation) -> list[Anchor]:
+        """What a deadline is set for in format 1: all of a string, or a few elements, changed ones first."""
+        content: Content = self.entry.contents[TEXT] if self.content is None else self.content
         if self.content is None:
-            if self.written:
-                return [(b"", stamp)]
-            return [(b"", one) for one in self.entry.content(TEXT, self.view.home, self.key).cell(b"").held]
-        touched = self.content.touched
-        written = ((element, stamp) for element in touched if self.content.shown(element) is not None)
-        others = (
-            (element, held)
-            for element in self.content.marks
-            if element not in touched
-            for held in self.content.cell(element).held[:1]
-        )
-        return list(islice(chain(written, others), ANCHORS))
+            found = [(b"", one) for one in content.cell(b"").held]
+        else:
+            elements = chain(content.touched, (one for one in content.marks if one not in content.touched))
+            found = list(islice(((one, held) for one in elements for held in _held(content, one)[:1]), ANCHORS))
+        if found:
+            return found
+        # Only the remainders of sums that a delete has cut are left. They cannot be anchors, but a new sum of 0 can.
+        element = next(one for one in content.marks if content.shown(one) is not None)
+        part = Part(content.kind, [Change(element, total=(operation.stamp, figures.packed(0)))])
+        operation.parts.append(part)
+        self.entry.join(part, operation.stamp, {}, content)
+        return [(element, operation.stamp)]
+
+
+def _held(content: Content, element: bytes) -> list[Stamp]:
+    mark = content.marks.get(element)
+    return [] if mark is None else mark.held if isinstance(mark, Cell) else [mark]
 
 
 def _gone(kind: int, content: Content) -> Part:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator
+from itertools import compress
 from typing import Any, ClassVar, Final, cast
 
 from raftkv.eventual.cells import SCORES, TEXTS, Cell, Numbers, shown
@@ -262,15 +263,13 @@ def place_between(left: bytes, right: bytes, stamp: Stamp) -> bytes:
 class Elements(deque[bytes], Content):
     """A list: ``places`` says where each element stands, for all nodes alike."""
 
-    __slots__ = ("_taken", "home", "key", "marks", "places", "touched")
+    __slots__ = ("home", "key", "marks", "places", "touched")
     kind = LIST
 
     def __init__(self, home: Home, key: bytes) -> None:
         super().__init__()
         self.home, self.key, self.marks, self.touched = home, key, {}, {}
         self.places: deque[bytes] = deque()
-        self._taken: Iterator[tuple[bytes, bytes]] = iter(())
-        """After :meth:`clear`: what stood here. What is put back keeps its place (LREM does so)."""
 
     def fill(self, plain: Iterable[bytes]) -> None:
         """Take what a command has made."""
@@ -323,13 +322,7 @@ class Elements(deque[bytes], Content):
 
     def extend(self, values: Iterable[bytes]) -> None:
         for value in values:
-            kept = next((place for place, old in self._taken if old is value), None)
-            if kept is None:
-                self.append(value)
-            else:
-                self.touched.pop(kept, None)
-                self.places.append(kept)
-                deque.append(self, value)
+            self.append(value)
 
     def extendleft(self, values: Iterable[bytes]) -> None:
         for value in values:
@@ -353,13 +346,16 @@ class Elements(deque[bytes], Content):
         self._note(self.places.popleft(), value)
         return value
 
-    def clear(self) -> None:
-        taken = list(zip(self.places, self, strict=True))
-        for place, value in taken:
-            self._note(place, value)
-        self._taken = iter(taken)
-        self.places.clear()
+    def delete_at(self, offsets: list[int]) -> None:
+        """Remove the elements at ``offsets`` in one pass. The others keep their places."""
+        places, values = list(self.places), list(self)
+        stays = [True] * len(places)
+        for offset in offsets:
+            self._note(places[offset], values[offset])
+            stays[offset] = False
+        self.places = deque(compress(places, stays))
         deque.clear(self)
+        deque.extend(self, compress(values, stays))
 
     def __setitem__(self, at: Any, value: Any) -> None:
         self._note(self.places[at], self[at])

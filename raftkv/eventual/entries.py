@@ -6,7 +6,7 @@ from typing import Any, TypeAlias
 
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.contents import KINDS, TEXT, Content, Home, Text
-from raftkv.eventual.operations import FOREVER, Anchor, KeyRow, Life, Operation, Part
+from raftkv.eventual.operations import BIRTH, FOREVER, WHOLE_KEY, Anchor, KeyRow, Life, Operation, Part
 from raftkv.eventual.stamps import Stamp, Vector, covers, replica_of
 
 
@@ -15,11 +15,15 @@ class Entry:
 
     Usually there is one kind. After two nodes have made different ones of the same key, the one with the newest write is
     shown, and the next write to the key removes the other.
+
+    ``births`` are the operations that created the container, until it is deleted. They tell a container that was edited
+    from one that was deleted and created again, to which a concurrent deadline does not apply.
     """
 
-    __slots__ = ("contents", "deadlines")
+    __slots__ = ("births", "contents", "deadlines")
 
     def __init__(self) -> None:
+        self.births: tuple[Stamp, ...] = ()
         self.contents: dict[int, Any] = {}
         self.deadlines: dict[Stamp, tuple[int, list[Anchor]]] = {}
 
@@ -63,8 +67,37 @@ class Entry:
             known = {stamp for _, over in self.deadlines.values() for _, stamp in over}
             if not text.cell(b"").writes.keys() <= known:
                 return 0  # one was written without knowledge of any deadline
+        if not any(self._applies(over) for _, over in self.deadlines.values()):
+            return 0
         times = [at_ms for at_ms, _ in self.deadlines.values()]
         return 0 if FOREVER in times else max(times)
+
+    def _applies(self, over: list[Anchor]) -> bool:
+        """Whether a deadline was set for the value that is here now, and not for one that has been replaced."""
+        if WHOLE_KEY not in over:
+            return any(map(self.holds, over))
+        if not self.births and any(one.alive for kind, one in self.contents.items() if kind != TEXT):
+            return True  # elements that outlived a concurrent delete, or a container of format 1
+        return not {stamp for _, stamp in over}.isdisjoint(self.identity)
+
+    @property
+    def identity(self) -> list[Stamp]:
+        """The births of the container, and the writes and live sums of the string."""
+        text = self.contents.get(TEXT)
+        if text is None:
+            return list(self.births)
+        cell = text.cell(b"")
+        return [*self.births, *cell.writes, *(epoch for epoch, one in cell.sums.items() if one.alive)]
+
+    @property
+    def needs_key_ttls(self) -> bool:
+        """Whether format 1 cannot express it."""
+        return bool(self.births) or any(WHOLE_KEY in over for _, over in self.deadlines.values())
+
+    @property
+    def orphaned(self) -> bool:
+        """Whether births or deadlines are left although the key has no value."""
+        return bool(self.births or self.deadlines) and not any(one.alive for one in self.contents.values())
 
     @property
     def simple(self) -> Stamp | Cell | None:
@@ -72,7 +105,7 @@ class Entry:
         perhaps a deadline that came with it.
         """
         text = self.contents.get(TEXT)
-        if text is None or len(self.contents) > 1:
+        if text is None or len(self.contents) > 1 or self.births:
             return None
         mark: Stamp | Cell | None = text.marks.get(b"")
         return mark if not self.deadlines or (len(self.deadlines) == 1 and mark in self.deadlines) else None
@@ -94,10 +127,21 @@ class Entry:
     def apply(self, operation: Operation, home: Home) -> None:
         """What a write did elsewhere, or has just done here."""
         context = {replica_of(stamp): stamp for stamp in operation.context}
+        if operation.purges:
+            self.wipe(context)
         for part in operation.parts:
-            self.join(part, operation.stamp, context, self.content(part.kind, home, operation.key))
+            if part.kind == BIRTH:
+                births = self._births()
+                for change in part.changes:
+                    births.apply(change, operation.stamp)
+                self.births = tuple(births.writes)
+            else:
+                self.join(part, operation.stamp, context, self.content(part.kind, home, operation.key))
         if operation.life is not None:
             self.live(operation.life, operation.stamp)
+
+    def _births(self) -> Cell:
+        return Cell(dict.fromkeys(self.births, b""), {})
 
     def join(self, part: Part, stamp: Stamp, context: Vector, content: Content) -> None:
         """One part of it."""
@@ -118,6 +162,10 @@ class Entry:
     def merge(self, row: KeyRow, mine: Vector, theirs: Vector, home: Home) -> None:
         """Join what another node knows of the key."""
         parts = dict(row.parts)
+        if self.births or BIRTH in parts:
+            births = self._births()
+            births.merge(Cell.of(parts.pop(BIRTH)[0]) if BIRTH in parts else Cell({}, {}), mine, theirs)
+            self.births = tuple(births.writes)
         for kind in {*parts, *self.contents}:
             content: Content = self.content(kind, home, row.key)
             seen = {one.element: Cell.of(one) for one in parts.get(kind, ())}
@@ -133,6 +181,7 @@ class Entry:
 
     def wipe(self, context: Vector) -> None:
         """All writes are gone that ``context`` covers, and all deadlines."""
+        self.births = tuple(one for one in self.births if not covers(context, one))
         for content in self.contents.values():
             _wipe(content, context)
         self.deadlines = {stamp: one for stamp, one in self.deadlines.items() if not covers(context, stamp)}
@@ -149,7 +198,9 @@ class Entry:
         """Forget deadlines of what is gone, and kinds of which nothing is known."""
         if self.deadlines:
             self.deadlines = {
-                stamp: (at_ms, over) for stamp, (at_ms, over) in self.deadlines.items() if any(map(self.holds, over))
+                stamp: (at_ms, over)
+                for stamp, (at_ms, over) in self.deadlines.items()
+                if WHOLE_KEY in over or any(map(self.holds, over))
             }
         for kind in [kind for kind, one in self.contents.items() if not one.marks]:
             del self.contents[kind]
@@ -157,6 +208,8 @@ class Entry:
     def row(self, database: int, key: bytes) -> KeyRow:
         """For a state."""
         parts = [(kind, [cell.row(element) for element, cell in one.cells()]) for kind, one in self.contents.items()]
+        if self.births:
+            parts.append((BIRTH, [self._births().row(b"")]))
         return KeyRow(database, key, parts, [(stamp, *one) for stamp, one in self.deadlines.items()])
 
 

@@ -45,6 +45,8 @@ STUCK_S: Final = 1.0
 """When nothing arrives there for so long, a message that does not leave is an error; else there is only much to do."""
 BEAT_S: Final = 0.2
 """Between two messages while there is nothing new: others forget what is over when all have passed that moment."""
+EXPIRED_A_STEP: Final = 200
+"""Expired keys that are looked at before clients are served again."""
 RESTORE_FIRST_S: Final = 0.5
 RESTORE_LAST_S: Final = 600.0
 """Bounds of the doubling interval at which a node asks a member for the shards of its quarantined keys."""
@@ -141,6 +143,8 @@ class Exchange:
         self._send = send
         self._journal = journal
         self._buried: deque[tuple[int, int]] = deque()
+        self._behind_since: int | None = None
+        """The feed's head when the last step of expiry left keys that are due."""
 
     # ------------------------------------------------------------ here
     def publish(self, told: list[Told]) -> None:
@@ -480,19 +484,24 @@ class Exchange:
             self._tell(name, peer, Message(0, 0, states=[state], wants=[shard]), now)
 
     # ------------------------------------------------------------ forgetting
-    def forget(self, now: float) -> None:
-        """What is over is forgotten when all members have heard of it."""
+    def forget(self, now: float) -> bool:
+        """What is over is forgotten when all members have heard of it. True: call again soon, more keys may be due."""
         waited_for = [one for one in self.peers.values() if now - one.seen_s < self.limits.away_s]
         until_ms = min([self.store.clock.now_ms, *(one.clock_ms for one in waited_for)])
-        removed = self.store.remove_due(until_ms)
+        # While behind, also remove one key for each operation since the last step, or writes could outrun expiry.
+        written = 0 if self._behind_since is None else self.feed.head - self._behind_since
+        removed, more = self.store.remove_due(until_ms, EXPIRED_A_STEP + written)
         if removed:
             self.publish(removed)
+        self._behind_since = self.feed.head if more else None
         passed = min((one.passed for one in waited_for), default=self.feed.head)
         while self._buried and self._buried[0][0] <= passed:
-            self.store.bury(self._buried.popleft()[1])
+            if cleared := self.store.bury(self._buried.popleft()[1]):
+                self.publish(cleared)
         generation = self.store.next_generation()
         if generation:
             self._buried.append((self.feed.head, generation))
+        return more
 
 
 def _operation(raw: bytes) -> Operation:

@@ -18,6 +18,10 @@ Payload: TypeAlias = bytes | float
 
 FOREVER: Final = 1 << 62
 """A deadline that never comes: what PERSIST says, and it wins over all others."""
+KEY_TTLS: Final = 2
+"""The first format with :data:`BIRTH` and :data:`WHOLE_KEY`. Nodes that support only cluster version 3 cannot read it."""
+BIRTH: Final = 5
+"""In place of a kind: a part whose only cell has one empty write for each creation of a container at the key."""
 
 
 class Cut(msgspec.Struct, array_like=True, gc=False, frozen=True):
@@ -53,6 +57,8 @@ class Part(msgspec.Struct, array_like=True, gc=False):
 
 Anchor: TypeAlias = tuple[bytes, Stamp]
 """An element, and what was written or counted there."""
+WHOLE_KEY: Final[Anchor] = (b"", b"")
+"""As its first anchor, marks a deadline that only an operation naming it can remove."""
 
 
 class Life(msgspec.Struct, array_like=True, gc=False):
@@ -62,8 +68,11 @@ class Life(msgspec.Struct, array_like=True, gc=False):
     at_ms: int = 0
     """0: none is set."""
     over: list[Anchor] = []
-    """What it was set for: all that a string was, a few elements of anything else. When all of that is gone, so is the
-    deadline; and a string that was written without knowledge of it lives for ever."""
+    """What it was set for. After :data:`WHOLE_KEY`: the writes and sums of a string, or the births of a container.
+
+    Without that mark, the deadline is removed with the last of its anchors: the string that it was written with or, in
+    format 1, a few elements of a container.
+    """
 
 
 class Operation(msgspec.Struct, array_like=True, gc=False):

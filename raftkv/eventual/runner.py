@@ -28,7 +28,7 @@ ABSENT: Final = {
 FLUSHES: Final = frozenset({"CLEAR", "FLUSHDB", "FLUSHALL"})
 _LOOKED_AT: Final = SUMS | FIRST | ELSEWHERE | {"SET", "COPY", "ZADD"} | FLUSHES
 """Those of which it is not enough to know what they have changed."""
-_DELETES: Final = frozenset({"DEL", "UNLINK", "DELETE"})
+_DELETES: Final = frozenset({"DEL", "UNLINK", "DELETE", "MDEL"})
 INTERRUPTED: Final = (
     "internal error: the command may have been applied in part. This is a bug in raftkv; see the server log"
 )

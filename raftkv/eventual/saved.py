@@ -14,27 +14,26 @@ from typing import Final
 import msgspec
 
 from raftkv.errors import InvariantError
-from raftkv.eventual.operations import decode_operation
+from raftkv.eventual.operations import KEY_TTLS, decode_operation
 from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.states import SHARD_MARK, adopt, decode_state, state_of
 from raftkv.eventual.store import Store
 
-VERSION: Final = 1
-"""Of both forms; each begins with it."""
-_HEAD: Final = bytes([VERSION])
+VERSION: Final = KEY_TTLS
+"""The newest format. Entries and snapshots begin with :attr:`Store.format`."""
 _LENGTH: Final = struct.Struct("<Q")
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
-def entry_of(records: list[bytes]) -> bytes:
+def entry_of(records: list[bytes], form: int = VERSION) -> bytes:
     """A log entry."""
-    return _HEAD + _encode(records)
+    return bytes([form]) + _encode(records)
 
 
 def replay(store: Store, entry: bytes) -> None:
     """Do what an entry says."""
-    _check(entry)
+    _read_format(store, entry)
     try:
         for record in _decode(entry[1:]):
             if record[:1] == SHARD_MARK:
@@ -45,15 +44,16 @@ def replay(store: Store, entry: bytes) -> None:
         raise InvariantError(f"an entry of the log of eventual databases cannot be read: {error}") from error
 
 
-def _check(data: bytes) -> None:
-    if data[:1] != _HEAD:
-        msg = f"eventual databases of format {data[:1].hex()}, this node reads {VERSION}: upgrade it"
+def _read_format(store: Store, data: bytes) -> None:
+    if not data or not 1 <= data[0] <= VERSION:
+        msg = f"eventual databases of format {data[:1].hex()}, this node reads 1 to {VERSION}: upgrade it"
         raise InvariantError(msg)
+    store.format = max(store.format, data[0])
 
 
 def dump(store: Store) -> Iterator[bytes]:
     """A snapshot. Raises InvariantError if a key is quarantined: loading the snapshot would delete that key."""
-    yield _HEAD
+    yield bytes([store.format])
     for shard in range(SHARDS):
         if store.seen[shard]:
             state = state_of(store, shard)
@@ -69,7 +69,7 @@ def load(store: Store, chunks: Iterable[bytes]) -> None:
     for chunk in chunks:
         held += chunk
         if held and not begun:
-            _check(held)
+            _read_format(store, held)
             held, begun = held[1:], True
         while len(held) >= _LENGTH.size:
             end = _LENGTH.size + _LENGTH.unpack_from(held)[0]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import islice
 from typing import Final, cast
 
 from xxhash import xxh3_128
@@ -18,7 +19,7 @@ from raftkv.eventual.cells import Cell
 from raftkv.eventual.conflicts import Conflict, Conflicts
 from raftkv.eventual.contents import LIST, TEXT, Elements
 from raftkv.eventual.entries import Entry, Mark
-from raftkv.eventual.operations import CellRow, KeyRow, Operation, Part, Told, database_of, encode
+from raftkv.eventual.operations import BIRTH, KEY_TTLS, CellRow, KeyRow, Operation, Part, Told, database_of, encode
 from raftkv.eventual.quarantine import Quarantined, Report, reraise
 from raftkv.eventual.shards import SHARD_BITS, SHARDS, shard_of
 from raftkv.eventual.stamps import (
@@ -51,6 +52,9 @@ class Store:
 
     def __init__(self, replica: bytes, wall_ms: Callable[[], int], report: Report = reraise) -> None:
         self.report = report
+        self.format = 1
+        """Of the operations that this node produces, and of its files. It rises with the cluster version, or on evidence
+        that another node has seen that version."""
         self.withheld: Counter[int] = Counter()
         """Shards that have quarantined keys, and how many."""
         self.failed_captures = 0
@@ -142,17 +146,15 @@ class Store:
             value, at_ms = view.raw(key), -1 if before is None else view.expiries.get(key, 0)
             old = known if known is not None else value if type(value) is bytes else b""
             mark = Entry() if mark is None else Entry.of_string(mark, old, at_ms)
-        change = Capture(view, key, mark, written=written, sums=before is not None, before=known)
+        change = Capture(view, key, mark, self.format, written=written, sums=before is not None, before=known)
         stamp = self.clock.next()  # later than the places of a list's new elements
-        operation = change.operation(number, stamp, self.seen[shard_of(key)])
+        elements = mark.contents.get(LIST)
+        operation = change.commit(number, stamp, self.seen[shard_of(key)])
         if operation is None:
             return None
         for part in operation.parts:
-            if part.kind == LIST and LIST in mark.contents:
-                self._remember_popped(part, mark.contents[LIST], stamp)
-        if change.content is not None:
-            mark.contents[change.content.kind] = change.content
-        mark.apply(operation, view.home)
+            if part.kind == LIST and elements is not None:
+                self._remember_popped(part, elements, stamp)
         self._settle(number, view, key, mark, cut=operation.cuts)
         return operation
 
@@ -256,11 +258,13 @@ class Store:
         entry.tidy()
         entries, shown = view.entries[shard_of(key)], entry.shown
         view.put(key, None if shown is None else shown.value if shown.kind == TEXT else shown, entry.at_ms)
-        if not entry.contents:
+        if not (entry.contents or entry.births or entry.deadlines):
             entries.pop(key, None)
             return
         entries[key] = entry.simple or entry
-        if cut:
+        if self.format < KEY_TTLS and entry.needs_key_ttls:
+            self.format = KEY_TTLS
+        if cut or (shown is None and entry.orphaned):
             self.graves.pop((number, key), None)
             self.graves[number, key] = self._generation
 
@@ -328,7 +332,7 @@ class Store:
     def _note_conflicts(self, operation: Operation, entry: Entry) -> None:
         database, key = operation.database, operation.key
         for part in operation.parts:
-            marks = entry.contents[part.kind].marks
+            marks = {} if part.kind == BIRTH else entry.contents[part.kind].marks
             for change in part.changes:
                 cell = marks.get(change.element)
                 if isinstance(cell, Cell) and len(cell.writes) > 1:
@@ -357,10 +361,14 @@ class Store:
         return None if shard in self.withheld else found
 
     def row(self, number: int, key: bytes) -> KeyRow | None:
-        """Everything that is known of a key."""
+        """The writes and sums of a key, by kind; None if it has none."""
         view = self.views[number]
         mark = view.entries[shard_of(key)].get(key)
-        return None if mark is None else _row(number, view, key, mark)
+        if mark is None:
+            return None
+        row = _row(number, view, key, mark)
+        row.parts = [part for part in row.parts if part[0] != BIRTH]
+        return row if row.parts else None
 
     def merge(self, shard: int, rows: Iterable[KeyRow], theirs: Vector) -> None:
         """Join another node's :meth:`rows` of a shard, and hear of all that it has heard of there."""
@@ -417,27 +425,30 @@ class Store:
         return total.to_bytes(16, "big")
 
     # ------------------------------------------------------------ forgetting
-    def remove_due(self, until_ms: int) -> list[Told]:
-        """Remove keys that expired before ``until_ms``, when all members have passed that moment.
+    def remove_due(self, until_ms: int, most: int) -> tuple[list[Told], bool]:
+        """Remove up to ``most`` keys that expired before ``until_ms``, which all members have passed; and whether more may be due.
 
         Whoever set the deadline does it for all; if it does not, any other node.
         """
         found: list[Told] = []
+        left = most
         for number, view in self.views.items():
-            for at_ms, key in view.due(until_ms):
+            for at_ms, key in islice(view.due(until_ms), left):
+                left -= 1
                 mark = view.entries[shard_of(key)].get(key)
                 setter = max(mark.deadlines, default=b"") if isinstance(mark, Entry) else mark
                 if type(setter) is bytes and replica_of(setter) == self.clock.replica:
                     view.delete(key)
                 else:
                     view.overdue.append((at_ms, key))
-            while view.overdue and view.overdue[0][0] <= until_ms - PATIENCE_MS:
+            while left and view.overdue and view.overdue[0][0] <= until_ms - PATIENCE_MS:
+                left -= 1
                 at_ms, key = view.overdue.popleft()
                 if view.expiries.get(key) == at_ms:
                     view.delete(key)
             if view.told:
                 found += self.captured(number)
-        return found
+        return found, not left
 
     def next_generation(self) -> int:
         """End a generation of :attr:`graves`; its number, or 0 if there is none in it."""
@@ -446,8 +457,13 @@ class Store:
         self._generation += 1
         return self._generation - 1
 
-    def bury(self, generation: int) -> None:
-        """Forget what was kept for others up to this generation: all members have heard that it is gone."""
+    def bury(self, generation: int) -> list[Told]:
+        """Forget what was kept for others up to this generation: all members have heard that it is gone.
+
+        Births and deadlines without a value are removed by the operations returned. If each node just forgot them, a
+        later write would meet them on some nodes only.
+        """
+        found: list[Told] = []
         while self.graves and next(iter(self.graves.values())) <= generation:
             number, key = next(iter(self.graves))
             del self.graves[number, key]
@@ -456,10 +472,13 @@ class Store:
             if not isinstance(view.entries[shard].get(key), bytes | None):
                 try:
                     entry = self._opened(view, key, shard)
+                    if entry.orphaned and (told := self._capture(number, view, key, written=False, before=None)):
+                        found.append(told)
                     entry.bury()
                     self._settle(number, view, key, entry, cut=False)
                 except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
                     self._quarantine(number, key, error)
+        return found
 
 
 def _row(number: int, view: View, key: bytes, mark: Mark) -> KeyRow:

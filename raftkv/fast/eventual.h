@@ -14,6 +14,8 @@ enum {
     RECORD_SMALL = 1024,
 };
 
+#define FOREVER (1LL << 62) /* as in raftkv/eventual/operations.py */
+
 typedef struct {
     PyObject *slots, *deadlines; /* of the database, as in Run */
     PyObject *entries;           /* list of SHARDS dicts: key to the stamp of its only write, or to something else */
@@ -114,7 +116,8 @@ static Outcome note_string(Store *store, PyObject *key, PyObject *found)
     PyObject *deadline = PyDict_GET_SIZE(store->deadlines) ? PyDict_GetItemWithError(store->deadlines, key) : NULL;
     long long at_ms = deadline ? PyLong_AsLongLong(deadline) : 0;
     Outcome outcome = FAILED;
-    if (!value || !PyBytes_CheckExact(value) || (mark && !PyBytes_CheckExact(mark)) || (at_ms && at_ms >> 32 <= 0))
+    if (!value || !PyBytes_CheckExact(value) || (mark && !PyBytes_CheckExact(mark)) || (at_ms && at_ms >> 32 <= 0) ||
+        at_ms == FOREVER)
         return UNUSUAL;
     stamp = next_stamp(store);
     if (stamp)

@@ -227,6 +227,7 @@ def write_batch(path: Path, version: int) -> None:
 def write_eventual(path: Path) -> None:
     """What a log entry and a snapshot hold, with every kind of operation: each as one line in hexadecimal."""
     store = Store(bytes(range(6)), lambda: STAMP_MS)
+    store.format = raftkv.eventual.saved.VERSION
     store.open(1)
     records: list[bytes] = []
     runner = EventualRunner(store, lambda found: records.extend(raw for _, _, raw in found), strict=False)

@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,9 @@ from chaos.cluster import Cluster, wait_until
 from raftkv.client import RaftKV
 from raftkv.errors import RaftKVError
 from raftkv.server.disk.failure import EXIT_DISK
+from raftkv.versions import V4
 from tests.integration.disks import ended
+from tests.integration.releases import CURRENT, SECOND
 from tests.ports import free_layout
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -444,9 +447,9 @@ def test_a_member_that_leaves_has_told_the_others_everything(make_cluster, wait_
 
 BUGS = """
 import raftkv.eventual.capture as capture, raftkv.eventual.contents as contents
-shown, operation = contents.shown, capture.Capture.operation
+shown, commit = contents.shown, capture.Capture.commit
 contents.shown = lambda cell, numbers: 1 / 0 if cell.sums and b"poison" in cell.writes.values() else shown(cell, numbers)
-capture.Capture.operation = lambda self, *rest: 1 / 0 if self.key == b"unloggable" else operation(self, *rest)
+capture.Capture.commit = lambda self, *rest: 1 / 0 if self.key == b"unloggable" else commit(self, *rest)
 """
 
 
@@ -473,3 +476,69 @@ def test_a_bug_in_a_merge_or_a_capture_costs_one_key(make_cluster):
     assert one.delete("k") == 1
     everywhere(cluster, lambda client: client.exists("k", "unloggable") == 0)
     cluster.wait_ready()
+
+
+def refuses_writes(client):
+    try:
+        client.sadd("lost", "x")
+    except redis.exceptions.ClusterDownError:
+        return True
+    return False
+
+
+def first_reply_to_a_write(client):
+    """Whether a node that is starting refuses the first write that it answers."""
+    deadline = time.monotonic() + 30
+    while True:
+        try:
+            return refuses_writes(client)
+        except redis.ConnectionError:  # LOADING is one, too
+            if time.monotonic() > deadline:
+                raise
+
+
+@pytest.mark.parametrize("down", [False, True], ids=["running", "down"])
+def test_a_removed_member_refuses_writes_for_good(make_cluster, wait_until, down):
+    cluster = make_cluster(eventual="1")
+    wait_served(cluster)
+    leaving = cluster.follower()
+    client = clients(cluster)[leaving]
+    everywhere(cluster, lambda one: one.execute_command("CRDT.STATUS")[0]["connected"])
+    if down:
+        cluster.kill(leaving)
+    wait_until(lambda: changes_members(cluster, "RAFT.REMOVE", f"n{leaving + 1}"), "it is removed")
+    if down:
+        cluster.start(leaving)
+    assert first_reply_to_a_write(client)
+    wait_until(lambda: "takes no more writes" in cluster.log(leaving, 500), "the fence")
+    cluster.kill(*cluster.running)  # no member is left to tell it again
+    cluster.start(leaving)
+    assert first_reply_to_a_write(client)
+    assert client.get("served") == "1"
+
+
+def test_old_and_new_nodes_converge_during_a_rolling_upgrade(make_cluster, releases):
+    cluster = releases.found(make_cluster(start=False, eventual="1", faults="yes"), SECOND)
+    wait_served(cluster)
+    nodes = clients(cluster)
+    written = []
+
+    def write_everywhere():
+        wait_served(cluster)
+        for node in nodes:
+            written.append(str(len(written)))
+            node.pipeline().hset("cart", written[-1], 1).expire("cart", 1000).rpush("jobs", written[-1]).execute()
+            node.incr("count")
+        everywhere(cluster, lambda one: one.get("count") == str(len(written)) and one.hlen("cart") == len(written))
+        everywhere(cluster, lambda one: sorted(one.lrange("jobs", 0, -1), key=int) == written and one.ttl("cart") > 0)
+        agree(cluster, lambda one: (one.lrange("jobs", 0, -1), one.pexpiretime("cart")))
+
+    for place, release in ((0, CURRENT), (0, SECOND), (0, CURRENT), (1, CURRENT), (2, CURRENT)):
+        releases.restart(cluster, place, release)
+        write_everywhere()
+    cluster_wait(lambda: int(cluster.status(0, "cluster_version")["cluster_version"]) >= V4, "cluster version 4")
+    nodes[2].execute_command("FAULT", "CUT", "*")
+    nodes[0].expire("cart", 5000)
+    nodes[2].hset("cart", mapping=dict.fromkeys(written, 2))
+    nodes[2].execute_command("FAULT", "HEAL")
+    everywhere(cluster, lambda one: one.hget("cart", "0") == "2" and one.ttl("cart") > 4000)

@@ -243,7 +243,7 @@ SITES = (
     (View, "put"),
     (View, "set"),
     (View, "touch"),
-    (Capture, "operation"),
+    (Capture, "commit"),
     (ZSet, "add"),
     (contents.Elements, "append"),
     (contents.Hash, "update"),

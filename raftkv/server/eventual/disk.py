@@ -38,6 +38,7 @@ class Saved:
     writer: ForkedWriter
     covered: int
     """The newest entry that a snapshot covers."""
+    directory: str
     writing: int = 0
     unchecked: int = 0
     """After a failed snapshot: how many shards have yet to be searched for a key that cannot be encoded."""
@@ -98,4 +99,4 @@ def open_saved(
         lambda index, term, extra: snapshots.adopt(SnapshotMeta(index, term, extra)),
         lambda index, term, extra: snapshots.discard(SnapshotMeta(index, term, extra)),
     )
-    return Saved(store, log, snapshots, writer, covered)
+    return Saved(store, log, snapshots, writer, covered, path)

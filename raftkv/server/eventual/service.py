@@ -22,12 +22,12 @@ from raftkv.errors import (
     BusyError,
     CommandError,
     InternalError,
-    NoLeaderError,
     ProtocolError,
     RaftKVError,
     UnknownOutcomeError,
 )
 from raftkv.eventual.exchange import Exchange, Limits
+from raftkv.eventual.operations import KEY_TTLS
 from raftkv.eventual.runner import INTERRUPTED, EventualRunner
 from raftkv.eventual.saved import entry_of
 from raftkv.fast.plain import Lane
@@ -39,12 +39,13 @@ from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.clients import LOCAL, Accounting, GroupTicket, Singles, Ticket, answer_apart
 from raftkv.server.eventual.disk import TERM, Saved
+from raftkv.server.eventual.fence import WriteFence
 from raftkv.server.telemetry import Logger, internal_errors
-from raftkv.server.writes import EVENTUAL_MARK, PARTS_S
+from raftkv.server.writes import EVENTUAL_MARK
+from raftkv.versions import V4
 
 ASK_AGAIN_S: Final = 2.0
 UNWRITTEN: Final = "the log of eventual databases cannot be written; other members may have the command's changes"
-PARTED: Final = "this node is leaving the cluster: nothing was done; ask another one"
 HEIRS_POLL_S: Final = 0.005
 ANONYMOUS: Final = b"\0" * 16
 """The only session here: what is repeated may be done twice."""
@@ -97,7 +98,8 @@ class EventualDatabases:
         self._scheduled = False
         self._telling: asyncio.Handle | None = None
         self._asked_s = 0.0
-        self._parts_until = 0.0
+        self._fence = WriteFence(saved.directory, raft, clock.monotonic, log)
+        self._forgetting: asyncio.Handle | None = None
         self._wanted = set(settings.eventual)
         """Databases that shall become eventual. Until the cluster has agreed, commands there wait: they must not leave keys
         in a linearizable database of this number."""
@@ -178,11 +180,13 @@ class EventualDatabases:
             self._loop.call_soon_threadsafe(self._on_durable)
 
         self._saved.log.start_committer(durable, failed)
+        self._fence.start()
 
     def close(self) -> None:
         """Everything is on disk."""
-        if self._telling is not None:
-            self._telling.cancel()
+        for handle in (self._telling, self._forgetting):
+            if handle is not None:
+                handle.cancel()
         self._take_turn()
         self._saved.log.close()
         self._on_durable()
@@ -190,34 +194,39 @@ class EventualDatabases:
     def step(self, now: float) -> None:
         """Now and then."""
         self._ask(now)
+        self._fence.step(now)
+        if self._singles or self._arrived:
+            self._soon()
         if self._early:
             self._give_up(now)
         if self.store.views:  # before, the others may be of a version that knows nothing of this
             self._meet(now)
-            self.exchange.forget(now)
+            if self._forgetting is None:
+                self._forget()
             self._tell()
         if self._saved.care(self._settings.snapshot_log_bytes):
             self._saved.log.request_sync()
+
+    def _forget(self) -> None:
+        """Remove expired keys and tombstones, in steps between which clients are served."""
+        self._forgetting = None
+        if self.exchange.forget(self._clock.monotonic()):
+            self._forgetting = self._loop.call_soon(self._forget)
 
     # ------------------------------------------------------------ leaving
     def part(self, done: Callable[[], None]) -> None:
         """This node is to be removed: take no more writes, and call ``done`` when another member has all that it has."""
         now = self._clock.monotonic()
-        self._parts_until = now + PARTS_S
-        self._log.info("this node is to leave: it takes no more writes to eventual databases")
+        self._fence.announce_removal()
         self._take_turn()
         self.exchange.ask(now)
         self._await_heirs(self.exchange.feed.head, done)
 
     def _await_heirs(self, position: int, done: Callable[[], None]) -> None:
-        if self.exchange.holding(position) or not self._parts:
+        if self.exchange.holding(position) or not self._fence.removal_pending:
             done()
         else:
             self._loop.call_later(HEIRS_POLL_S, self._await_heirs, position, done)
-
-    @property
-    def _parts(self) -> bool:
-        return self._clock.monotonic() < self._parts_until
 
     # ------------------------------------------------------------ clients
     def submit(self, ticket: Ticket) -> None:
@@ -252,14 +261,16 @@ class EventualDatabases:
     def _take_turn(self) -> None:
         """All that came in one turn of the loop: what was written is one entry of the log, and is told together."""
         self._scheduled = True  # what is written now needs no other turn
+        held = self._fence.undecided  # step() tries again
         try:
-            self._run_all()
+            if not held:
+                self._run_all()
             if self._records:
                 self._write()
                 self._tell()
         finally:
             self._scheduled = False
-            if self._singles or self._arrived or self._records:  # from those who were just answered
+            if self._records or (not held and (self._singles or self._arrived)):  # from those who were just answered
                 self._soon()
 
     def _run_all(self) -> None:
@@ -268,23 +279,25 @@ class EventualDatabases:
         self.runner.fill(full=room is not None and room < 0)
         growth.set_ceiling(None if room is None else growth.grown + room)
         crowds, self._singles = self._singles, []
-        parts = started < self._parts_until
+        refusal = self._fence.refusal()
         for singles in crowds:
-            if parts and singles.writes:
-                singles.fail(NoLeaderError(PARTED))
+            if refusal is not None and singles.writes:
+                singles.fail(refusal)
             else:
                 self._run_singles(singles, started)
         arrived, self._arrived = self._arrived, []
         for (_, writes, alone), found in groupby(arrived, key=_together):
-            if parts and writes:
+            if refusal is not None and writes:
                 for ticket, _ in found:
-                    ticket.fail(NoLeaderError(PARTED))
+                    ticket.fail(refusal)
             elif alone is None:
                 self._run([ticket for ticket, _ in found], started, writes=writes)
             else:
                 self._run_group(alone, started)
 
     def _context(self, database: int) -> Context:
+        if self._machine.cluster_version >= V4:
+            self.store.format = KEY_TTLS
         keyspace = self.store.keyspace
         keyspace.now_ms = self.store.clock.now_ms
         return Context(
@@ -408,7 +421,7 @@ class EventualDatabases:
         log = self._saved.log
         records, self._records = self._records, []
         if log.failed is None:
-            log.append(log.last_index + 1, TERM, entry_of(records))
+            log.append(log.last_index + 1, TERM, entry_of(records, self.store.format))
             if not log.write_now():
                 log.request_sync()
                 return

@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 from raftkv.clock import Clock
 
 PARTS_S: Final = 5.0
-"""A member that has parted takes writes again after so long: it was not removed after all."""
+"""After so long, a member that has parted asks a quorum whether it is still a member, and may take writes again."""
 COUNTS_S: Final = 2.0
 """That it has parted counts for so long."""
 

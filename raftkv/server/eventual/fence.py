@@ -1,0 +1,102 @@
+"""Stops a node from acknowledging writes to eventual databases that no member would ever receive.
+
+Members do not talk to a removed node. So a node fences itself when the leader announces its removal, or when it learns
+that it was removed. The fence is a file, which survives restarts, and it is lifted only when a quorum confirms that the
+node is still a member. A timeout would not do: the node may be cut off before the removal reaches it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from persistence.files import OsFiles
+from raftkv.consensus.node import RaftNode
+from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
+from raftkv.server.telemetry import Logger
+from raftkv.server.writes import PARTS_S
+
+FILE: Final = "eventual-fenced"
+CONFIRM_AGAIN_S: Final = 0.5
+CONTACT_S: Final = 1.0
+"""How long a starting node waits for a member to tell it whether it was removed while it was down."""
+FENCED: Final = "this node is leaving the cluster or was removed: nothing was done; ask another one"
+NO_MEMBER: Final = "this node is not a member of the cluster: nothing was done; ask another one"
+
+
+class WriteFence:
+    """Decides whether this node may take writes to eventual databases."""
+
+    def __init__(self, directory: str, raft: RaftNode, monotonic: Callable[[], float], log: Logger) -> None:
+        self._file = Path(directory, FILE)
+        self._raft = raft
+        self._monotonic = monotonic
+        self._log = log
+        self._fenced = self._file.exists()
+        self._removal_until = monotonic() + PARTS_S if self._fenced else 0.0
+        """Until then an announced removal may still be committed."""
+        self._confirm_at = 0.0
+        self._contact_until: float | None = None
+
+    def start(self) -> None:
+        """The node begins to connect to the members."""
+        self._contact_until = self._monotonic() + CONTACT_S
+
+    @property
+    def undecided(self) -> bool:
+        """Whether commands should wait, because the node has just started and no member has admitted it yet."""
+        if self._contact_until is None:
+            return False
+        peers = self._raft.status().peers
+        admitted = not peers or any(map(self._raft.links.both_ways, peers))
+        if admitted or self.refusal() is not None or self._monotonic() >= self._contact_until:
+            self._contact_until = None
+        return self._contact_until is not None
+
+    @property
+    def removal_pending(self) -> bool:
+        """Whether the leader has announced a removal within the last few seconds."""
+        return self._monotonic() < self._removal_until
+
+    def refusal(self) -> RaftKVError | None:
+        """The reply to writes; None if they may run."""
+        replica = self._raft.replica
+        if self._fenced or replica.membership.removed:
+            return NoLeaderError(FENCED)
+        if replica.membership.latest.get(self._raft.me.node_id) is None:
+            return NoLeaderError(NO_MEMBER)
+        return NodeStoppedError(replica.core.halted) if replica.core.halted else None
+
+    def announce_removal(self) -> None:
+        """The leader is about to remove this node."""
+        self._removal_until = self._monotonic() + PARTS_S
+        self._fence()
+
+    def step(self, now: float) -> None:
+        """Record a removal, or ask whether an announced one has not happened."""
+        if self._raft.replica.membership.removed:
+            self._fence()
+        elif self._fenced and now >= max(self._removal_until, self._confirm_at):
+            self._confirm_at = now + CONFIRM_AGAIN_S
+            self._raft.read_barrier(partial(self._confirmed, self._removal_until))
+
+    def _fence(self) -> None:
+        if self._fenced:
+            return
+        self._fenced = True
+        self._log.info("this node is to leave: it takes no more writes to eventual databases")
+        try:
+            self._file.touch()
+            OsFiles().fsync_dir(str(self._file.parent))
+        except OSError as error:
+            self._log.error("the write fence will not survive a restart", file=str(self._file), reason=str(error))
+
+    def _confirmed(self, removal_until: float, _index: int, error: RaftKVError | None) -> None:
+        """Everything that was committed when the barrier began has been applied here."""
+        announced_again = removal_until != self._removal_until
+        if self._fenced and error is None and not announced_again and self._raft.status().is_member:
+            self._fenced = False
+            self._log.info("this node is still a member: it takes writes to eventual databases again")
+            self._file.unlink(missing_ok=True)

@@ -1,0 +1,250 @@
+"""Oracle: an executable model of the conflict rules in docs/eventual.md, and a driver that compares members with it.
+
+The model shares no code with the product. A node is the set of updates it has received. An update creates facts and
+removes facts that its node could see; what a key shows is a function of the facts that are left.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import count
+from random import Random
+from typing import NamedTuple
+
+from chaos.sim.eventual import BEGAN_MS, DATABASE, EventualWorld, plain
+from tests.simulation.eventual_single_writer import drain
+
+KINDS = {
+    "INCRBY": "string",
+    "APPEND": "string",
+    "HSET": "hash",
+    "HINCRBY": "hash",
+    "HDEL": "hash",
+    "SADD": "set",
+    "SREM": "set",
+    "ZADD": "zset",
+    "ZINCRBY": "zset",
+    "ZREM": "zset",
+    "RPUSH": "list",
+    "LPUSH": "list",
+    "LPOP": "list",
+    "LREM": "list",
+}
+"""The type that a command needs at its key."""
+
+
+class Fact(NamedTuple):
+    time: int
+    what: str
+    """write, add, birth (a container was created) or ttl."""
+    kind: str = ""
+    element: object = ""
+    value: object = None
+    source: object = None
+    """add: the node's life, and the time of its first add that was still there. ttl: the identity of the value."""
+
+
+class Key:
+    """One key on one node."""
+
+    def __init__(self, clock):
+        self.clock, self.created, self.removed = clock, set(), set()
+
+    def facts(self, *what):
+        return sorted(one for one in self.created - self.removed if not what or one.what in what)
+
+    def put(self, *fields):
+        self.created.add(Fact(next(self.clock), *fields))
+
+    # ---------------------------------------------------------------- the rules
+    @property
+    def kind(self):
+        """Of two types, that of the newest write is shown."""
+        return next((one.kind for one in reversed(self.facts("write", "add"))), None)
+
+    def cell(self, element):
+        return [one for one in self.facts("write", "add") if (one.kind, one.element) == (self.kind, element)]
+
+    def elements(self):
+        """The newest write is shown, plus all increments that no write or delete has seen."""
+        shown = {}
+        for element in sorted({one.element for one in self.facts("write", "add") if one.kind == self.kind}):
+            writes = [one.value for one in self.cell(element) if one.what == "write"]
+            adds = [one.value for one in self.cell(element) if one.what == "add"]
+            shown[element] = sum(adds, writes[-1] if writes else 0) if adds else writes[-1]
+        return shown
+
+    def identity(self):
+        strings = [one for one in self.facts("write", "add") if one.kind == "string"]
+        return frozenset(one.source or one.time for one in strings + self.facts("birth"))
+
+    def deadline(self):
+        """The longest TTL wins, unless the value was replaced by one that has none."""
+        ttls = self.facts("ttl")
+        known = {one for ttl in ttls for one in ttl.source}
+        if any(one.kind == "string" and one.time not in known for one in self.facts("write")):
+            return None
+        outlived_a_delete = not self.facts("birth") and any(one.kind != "string" for one in self.facts("write", "add"))
+        if not ttls or not (known & self.identity() or outlived_a_delete):
+            return None
+        longest = max(one.value for one in ttls)
+        return None if longest == math.inf else longest
+
+    # ---------------------------------------------------------------- commands
+    def run(self, life, name, *words):
+        kind, before, deadline = self.kind, self.elements(), self.deadline()
+        if name == "SET" or (name == "APPEND" and kind in (None, "string")):
+            value = words[0] if name == "SET" else int(f"{before.get('', '')}{words[0]}")
+            self.removed |= set(self.facts())
+            self.put("write", "string", "", value)
+            if at := deadline if name == "APPEND" else words[2:] and words[2]:
+                self.put("ttl", "string", "", at, self.identity())
+        elif name == "DEL" and kind:
+            self.removed |= set(self.facts())
+        elif (name == "PEXPIREAT" and kind) or (name == "PERSIST" and deadline):
+            self.drop_hidden(kind)
+            self.set_deadline(words[0] if words else math.inf)
+        elif name in KINDS and kind in (None, KINDS[name]):
+            self.edit(life, name, words, before, deadline)
+
+    def edit(self, life, name, words, before, deadline):
+        kind = KINDS[name]
+        if name in ("HDEL", "SREM", "ZREM", "LPOP", "LREM"):
+            gone = [one for one, value in before.items() if (value if name == "LREM" else one) in words[-1:]]
+            gone = list(before)[:1] if name == "LPOP" else gone
+            if not gone:
+                return
+            self.drop_hidden(kind)
+            self.removed |= {fact for element in gone for fact in self.cell(element)}
+            if len(gone) == len(before):  # the TTL stays for elements that other nodes are adding
+                self.removed |= set(self.facts("birth"))
+                return
+        else:
+            self.drop_hidden(kind)
+            if not before:
+                self.removed |= set(self.facts())
+                deadline = None
+                if kind != "string":
+                    self.put("birth")
+            self.write(life, name, words)
+        if self.deadline() != deadline:  # an edit never changes the TTL on its own node
+            self.set_deadline(deadline or math.inf)
+
+    def write(self, life, name, words):
+        kind = KINDS[name]
+        words = words[::-1] if kind == "zset" else ("", *words) if kind == "string" else words
+        if kind == "list":
+            left = name == "LPUSH" and self.kind  # later pushes lie further out; the first one counts as on the right
+            self.put("write", kind, next(self.clock) * (-1 if left else 1), words[0])
+        elif "INCR" in name:
+            runs = [one.source for one in self.cell(words[0]) if one.what == "add" and one.source[0] == life]
+            self.put("add", kind, words[0], words[1], runs[0] if runs else (life, next(self.clock)))
+        else:
+            self.removed |= set(self.cell(words[0]))
+            self.put("write", kind, words[0], words[-1])
+
+    def drop_hidden(self, kind):
+        """The next write removes the type that lost, with the TTL that a string was written with."""
+        self.removed |= {one for one in self.facts() if one.kind not in ("", kind)}
+        if kind == "string":
+            self.removed |= set(self.facts("birth"))
+
+    def set_deadline(self, at):
+        self.removed |= set(self.facts("ttl"))
+        self.put("ttl", "", "", at, self.identity())
+
+    def shown(self):
+        """In the form of ``Node.content``."""
+        kind, elements = self.kind, self.elements()
+        text = {str(element).encode(): str(value).encode() for element, value in elements.items()}
+        value = {
+            "string": lambda: text[b""],
+            "hash": lambda: sorted(text.items()),
+            "set": lambda: sorted(text),
+            "zset": lambda: sorted(((one, float(score)) for one, score in text.items()), key=lambda one: one[::-1]),
+            "list": lambda: list(text.values()),
+        }
+        return kind and ((kind, value[kind]()), self.deadline())
+
+
+def _commands(random, kinds, unique):
+    """One command, or a transaction. Values and deadlines are unique, so that every winner can be told from a loser."""
+    element, number, at = random.choice("xyz"), next(unique), BEGAN_MS + 10**8 + random.randrange(10**8)
+    choices = {
+        "string": [("SET", number), ("SET", number, "PXAT", at), ("INCRBY", number), ("INCRBY", 1), ("APPEND", 1)],
+        "hash": [("HSET", element, number), ("HSET", element, number), ("HINCRBY", element, number), ("HDEL", element)],
+        "set": [("SADD", element), ("SADD", element), ("SREM", element)],
+        "zset": [
+            ("ZADD", number + random.randrange(1, 1 << 16) / (1 << 16), element),
+            ("ZINCRBY", number, element),
+            ("ZREM", element),
+        ],
+        "list": [("RPUSH", element), ("LPUSH", element), ("LPOP",), ("LREM", 0, element)],
+    }
+    kind = random.choice(kinds)
+    edit, chance = random.choice(choices[kind]), random.random()
+    if chance < 0.3:
+        return [
+            random.choice((("PEXPIREAT", at), ("PEXPIREAT", at), ("PEXPIREAT", at), ("PERSIST",), ("DEL",), ("DEL",)))
+        ]
+    if chance < 0.4 and kind == "list":
+        return [("RPUSH", "kept"), ("LREM", 0, element)]
+    return [edit, ("PEXPIREAT", at)] if chance < 0.4 and kind != "string" else [edit]
+
+
+def _sync(world, a, b):
+    """Let exactly these two members exchange everything."""
+    world.heal(a, b)
+    for _ in range(2000):
+        world.step()
+        if world.members[a].store.seen == world.members[b].store.seen:
+            world.sever(a, b)
+            return
+    raise AssertionError(f"{a} and {b} do not converge")
+
+
+def check_against_model(seed, steps=60):
+    """Raises AssertionError, with the seed and the history, at the first difference."""
+    random, clock, unique = Random(seed), count(1), count(1000, 1000)
+    world = EventualWorld(seed, drain_threshold=random.choice((2, 10_000)), drain_delay_s=0.005)
+    kinds = random.sample(("string", "hash", "set", "zset", "list"), random.choice((1, 1, 1, 2)))
+    models, history = {name: Key(clock) for name in world.names}, []
+
+    def merge(*names):
+        for name in names:
+            models[name].created = set().union(*(models[one].created for one in names))
+            models[name].removed = set().union(*(models[one].removed for one in names))
+        for link in world.links:
+            world.sever(*link)
+
+    merge()
+    for step in range(steps, -1, -1):
+        chance, (a, b) = random.random(), random.sample(world.names, 2)
+        if chance < 0.08 or not step:
+            history.append("sync all")
+            drain(world)
+            world.settle(random.choice((0, 0.7)))  # long enough for tombstones to be collected
+            merge(*world.names)
+        elif chance < 0.25:
+            history.append(f"sync {a} {b}")
+            _sync(world, a, b)
+            merge(a, b)
+            if chance < 0.1:
+                history.append(f"replace {a}")
+                world.replace(a)
+                models[a] = Key(clock)
+        elif chance < 0.29:
+            history.append(f"restart {a}")
+            world.crash(a, lost=(0,))
+        else:
+            commands = _commands(random, kinds, unique)
+            history.append(f"{a} {commands}")
+            world.members[a].transaction([(name, "k", *words) for name, *words in commands])
+            for words in commands:
+                models[a].run(world.members[a].store.clock.replica, *words)
+        world.step()
+        for name, member in world.members.items():
+            view = member.store.views[DATABASE]
+            got = view.raw(b"k") and (plain(view.raw(b"k")), view.expiries.get(b"k"))
+            wanted = models[name].shown()
+            assert got == wanted, f"seed {seed}, {name}: {got} != {wanted} after\n" + "\n".join(history)

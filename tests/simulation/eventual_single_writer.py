@@ -1,0 +1,164 @@
+"""Oracle: with one writer, an eventual database answers exactly like a linearizable one, on every node."""
+
+from __future__ import annotations
+
+from random import Random
+
+from chaos.sim.eventual import DATABASE, EventualWorld, Node, plain
+from raftkv.commands.registry import Context
+from raftkv.eventual.saved import dump, load
+from raftkv.machine.runner import Runner
+from raftkv.protocol.encoder import encode_commands
+from raftkv.store.keyspace import Keyspace
+
+TEMPLATES = {
+    "string": """
+        SET K V; SET K N; SET K V PX T; SET K N PX T; SET K N KEEPTTL; SET K V XX GET; SETNX K N; SETEX K 2 V; PSETEX K T N;
+        GETSET K V; GETDEL K; GETEX K PX T; GETEX K PERSIST; MSET K V K N; MSETNX K V K N; APPEND K N; SETRANGE K 1 N;
+        INCR K; DECR K; INCRBY K N; DECRBY K N; INCRBYFLOAT K F; SETBIT K 6 1; BITFIELD K INCRBY u4 4 1; BITOP OR K K K;
+        PFADD K V; PFMERGE K K; PFDEBUG TODENSE K; PFCOUNT K; GET K; MGET K K; STRLEN K; GETRANGE K 0 1""",
+    "hash": """
+        HSET K V N; HSET K V N V F V N V N; HMSET K V V; HSETNX K V N; HDEL K V; HDEL K V V V; HINCRBY K V N;
+        HINCRBYFLOAT K V F; HGET K V; HMGET K V V; HLEN K; HEXISTS K V""",
+    "set": """
+        SADD K V; SADD K V V V V; SADD K MANY; SREM K V; SREM K V V V; SMOVE K K V; SPOP K 100; SUNIONSTORE K K K;
+        SINTERSTORE K K K; SDIFFSTORE K K K; SCARD K; SISMEMBER K V; SINTERCARD 2 K K; SORT K ALPHA""",
+    "zset": """
+        ZADD K F V; ZADD K N V N V N V N V; ZADD K GT CH N V; ZADD K NX N V; ZADD K INCR F V; ZADD K XX INCR N V; ZINCRBY K F V;
+        ZREM K V V; ZPOPMIN K; ZPOPMAX K 2; ZMPOP 2 K K MIN; ZREMRANGEBYRANK K I I; ZREMRANGEBYSCORE K N N;
+        ZREMRANGEBYLEX K - +; ZUNIONSTORE K 2 K K; ZINTERSTORE K 2 K K; ZDIFFSTORE K 2 K K; ZRANGESTORE K K I I;
+        GEOADD K 13 52 V; GEOSEARCHSTORE K K FROMLONLAT 13 52 BYRADIUS 9 KM; GEORADIUS K 13 52 9 KM STORE K;
+        GEORADIUSBYMEMBER K V 9 KM STOREDIST K; ZRANGE K 0 -1 WITHSCORES; ZSCORE K V; ZRANK K V""",
+    "list": """
+        RPUSH K V; RPUSH K V V V V; RPUSH K MANY; LPUSH K V V; LPUSHX K V; RPUSHX K V; LPOP K; RPOP K 2; LMPOP 2 K K LEFT;
+        LSET K I V; LINSERT K BEFORE V V; LINSERT K AFTER V V; LREM K 0 V; LREM K I V; LTRIM K I I; LMOVE K K LEFT RIGHT;
+        RPOPLPUSH K K; SORT K ALPHA STORE K; LRANGE K 0 -1; LPOS K V; LINDEX K I""",
+    "key": """
+        PEXPIRE K T; PEXPIRE K T; PEXPIRE K T GT; PEXPIRE K T NX; EXPIRE K 100; EXPIRE K N; EXPIREAT K 2000000000;
+        PEXPIREAT K 2000000000001; PERSIST K; DEL K; UNLINK K K; DELETE K; MDEL K; RENAME K K; RENAMENX K K;
+        COPY K K REPLACE; EVAL RESTORING 2 K K T; PTTL K; EXISTS K K; TYPE K""",
+    "database": "FLUSHDB; FLUSHALL; CLEAR",
+}
+"""Commands by group. The words of WORDS stand for a random choice."""
+COMMANDS = {group: [one.split() for one in text.split(";")] for group, text in TEMPLATES.items()}
+WORDS = {
+    "K": ("a", "a", "b", "{a}c"),
+    "V": ("v", "w", "x", "yy", "zz"),
+    "N": ("0", "1", "2", "-3", "10"),
+    "F": ("0.1", "-2.5", "1e2", "3", "-0", "inf", "1e308", "0x10", "1e4500"),
+    "I": ("0", "1", "2", "-1", "-2"),
+    "T": ("20", "150", "5000", "900000"),
+    "RESTORING": ("return redis.call('RESTORE', KEYS[2], ARGV[1], redis.call('DUMP', KEYS[1]) or '', 'REPLACE')",),
+}
+SCRIPT = """
+local replies, at = {}, 1
+while at <= #ARGV do
+    local count = tonumber(ARGV[at])
+    replies[#replies + 1] = redis.%s(unpack(ARGV, at + 1, at + count))
+    at = at + count + 1
+end
+return replies"""
+
+
+def _swarm(random):
+    """A few commands and words for one seed. Rare sequences on one key are far more likely among few."""
+    kinds = random.sample(("string", "hash", "set", "zset", "list"), random.choice((1, 1, 2)))
+    templates = [one for kind in kinds for one in random.sample(COMMANDS[kind], len(COMMANDS[kind]) * 2 // 3)]
+    templates += random.sample(COMMANDS["key"], 6) + random.sample(COMMANDS["database"], random.random() < 0.2)
+    return templates, WORDS | {"V": WORDS["V"][: random.choice((2, 3, 5))], "K": WORDS["K"][: random.choice((1, 4))]}
+
+
+def _command(random, templates, choices):
+    words = []
+    for word in random.choice(templates):
+        words += map(str, range(20)) if word == "MANY" else [random.choice(choices.get(word, (word,)))]
+    return [word.encode() for word in words]
+
+
+def _request(random, swarm):
+    """How commands are sent, and the commands."""
+    commands = [_command(random, *swarm) for _ in range(random.choice((1, 1, 2, 3, 6)))]
+    way = random.choice(("pipeline", "transaction", "script"))
+    if any(argv[0] == b"SPOP" for argv in commands):  # its reply is in no particular order
+        return "transaction", commands
+    if way == "script":
+        words = [word for argv in commands for word in (b"%d" % len(argv), *argv)]
+        commands = [[b"EVAL", (SCRIPT % random.choice(("call", "pcall"))).encode(), b"0", *words]]
+    return way, commands
+
+
+def _answer(keyspace, runner, way, commands):
+    context = Context(keyspace, DATABASE, 1, Random(1), runner if keyspace.local else None)
+    if way == "pipeline":
+        return runner.answer(context, encode_commands(commands), len(commands), 3, 1 << 20).replies
+    replies = runner.run(context, commands)
+    return [
+        sorted(reply) if argv[0] == b"SPOP" and isinstance(reply, list) else repr(reply)
+        for argv, reply in zip(commands, replies, strict=True)
+    ]
+
+
+def _disturb(world, writer):
+    """Break something now and then. Returns the writer, which moves only when every node has all its writes."""
+    random = world.random
+    chance, (a, b) = random.random(), random.sample(world.names, 2)
+    if chance < 0.05:
+        world.sever(a, b)
+    elif chance < 0.1:
+        world.heal(a, b)
+    elif chance < 0.13:
+        world.crash(a, lost=(0,))
+    elif chance < 0.14 and a != writer:
+        world.replace(a)
+    elif chance < 0.16:
+        drain(world)
+        return a
+    return writer
+
+
+def drain(world):
+    """Connect all members and wait until they have received the same operations."""
+    for _ in range(500):
+        world.settle(0.02)
+        if all(one.store.seen == world.members["n1"].store.seen for one in world.members.values()):
+            return
+    raise AssertionError("the members do not converge")
+
+
+def check_single_writer(seed, form, requests=120):
+    """Raises AssertionError, with the seed and the last requests, at the first difference."""
+    random = Random(seed)
+    world = EventualWorld(seed, form=form, drain_threshold=random.choice((3, 10_000)), drain_delay_s=0.01)
+    swarm = _swarm(random)
+    keyspace, runner, writer, history = Keyspace(), Runner(), "n1", []
+
+    def assert_shows(node):
+        keyspace.now_ms, database = world.wall.ms, keyspace[DATABASE]
+        for key in {word.encode() for word in WORDS["K"]}:
+            node.store.keyspace.now_ms = world.wall.ms
+            got, wanted = (
+                repr((one.get(key) is not None and plain(one.get(key)), one.expire_at(key)))
+                for one in (node.store.views[DATABASE], database)
+            )
+            assert got == wanted, f"seed {seed}, format {form}, key {key}: {got} != {wanted} after {history[-4:]}"
+
+    for _ in range(requests):
+        node = world.members[writer]
+        way, commands = _request(random, swarm)
+        history.append((way, [b" ".join(argv)[-150:] for argv in commands]))
+        keyspace.now_ms = node.store.keyspace.now_ms = node.store.clock.now_ms
+        got = _answer(node.store.keyspace, node.runner, way, commands)
+        node.runner.finish(DATABASE)
+        wanted = _answer(keyspace, runner, way, commands)
+        assert got == wanted, f"seed {seed}, format {form}: {got} != {wanted} after {history[-4:]}"
+        world.step(random.choice((0.005, 0.005, 0.05)))
+        writer = _disturb(world, writer)
+        assert_shows(world.members[writer])
+    drain(world)
+    for name in world.names:
+        assert_shows(world.members[name])
+        restored = Node(world.wall)
+        load(restored.store, dump(world.members[name].store))
+        assert_shows(restored)
+        world.crash(name, lost=(0,))
+        assert_shows(world.members[name])

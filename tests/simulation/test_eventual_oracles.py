@@ -1,0 +1,214 @@
+"""Eventual databases keep acknowledged writes and TTLs. Convergence cannot show that: all nodes may agree on a loss."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.sim.eventual import DATABASE, EventualWorld
+from raftkv.commands.registry import all_commands
+from raftkv.eventual.capture import Capture
+from raftkv.eventual.contents import Elements
+from raftkv.eventual.entries import Entry
+from raftkv.eventual.exchange import EXPIRED_A_STEP
+from raftkv.eventual.operations import FOREVER, WHOLE_KEY
+from raftkv.eventual.runner import ABSENT, ELSEWHERE
+from raftkv.eventual.saved import dump
+from tests.simulation.eventual_model import check_against_model
+from tests.simulation.eventual_single_writer import COMMANDS, check_single_writer
+
+FORMATS = pytest.mark.parametrize("form", [1, 2])
+
+
+@FORMATS
+@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 1000), marks=pytest.mark.soak)], ids=str)
+def test_one_writer_sees_a_linearizable_database(seeds, form):
+    for seed in seeds:
+        check_single_writer(2 * seed + form, form)
+
+
+@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 3000), marks=pytest.mark.soak)], ids=str)
+def test_several_writers_follow_the_documented_rules(seeds):
+    for seed in seeds:
+        check_against_model(seed)
+
+
+def test_the_single_writer_sends_every_supported_write():
+    sent = {words[0] for group in COMMANDS.values() for words in group}
+    supported = {
+        one.full_name
+        for one in all_commands()
+        if one.scope == "data"
+        and one.write
+        and one.blocking is None
+        and one.group not in {*ABSENT, "scripting", "eventual"}
+    }
+    assert supported - sent == ELSEWHERE | {"RESTORE", "RAFT.AS"}  # a script calls one; the other wraps scripts
+
+
+# ------------------------------------------------------------------ the oracles find injected bugs
+def lrem_forgets_earlier_pushes(monkeypatch):
+    delete_at = Elements.delete_at
+
+    def forgetful(self, offsets):
+        delete_at(self, offsets)
+        for place in self.places:
+            self.touched.pop(place, None)
+
+    monkeypatch.setattr(Elements, "delete_at", forgetful)
+
+
+def a_ttl_goes_with_an_overwritten_element(monkeypatch):
+    life = Capture._life
+
+    def anchored(self, operation):
+        found = life(self, operation)
+        if found is not None and WHOLE_KEY in found.over:
+            found.over = self._anchors(operation)
+        return found
+
+    monkeypatch.setattr(Capture, "_life", anchored)
+
+
+def a_cut_counter_takes_no_ttl(monkeypatch):
+    def identity(self):
+        text = self.contents.get(0)
+        return [*self.births, *(() if text is None else text.cell(b"").held)]
+
+    monkeypatch.setattr(Entry, "identity", property(identity))
+
+
+def a_new_container_inherits_a_concurrent_ttl(monkeypatch):
+    monkeypatch.setattr(Entry, "_applies", lambda _self, _over: True)
+
+
+@pytest.mark.parametrize(
+    ("bug", "check", "first_seed"),
+    [
+        (lrem_forgets_earlier_pushes, lambda seed: check_single_writer(seed, 2), 52),
+        (a_ttl_goes_with_an_overwritten_element, check_against_model, 0),
+        (a_cut_counter_takes_no_ttl, check_against_model, 36),
+        (a_new_container_inherits_a_concurrent_ttl, check_against_model, 0),
+    ],
+)
+def test_an_injected_bug_is_found(monkeypatch, bug, check, first_seed):
+    """The search starts at a seed that is known to find the bug, to save time."""
+    bug(monkeypatch)
+    with pytest.raises(AssertionError, match="seed"):
+        [check(seed) for seed in range(first_seed, first_seed + 200)]
+
+
+# ------------------------------------------------------------------ known cases
+def concurrently(before, here, there, form=2):
+    """All nodes have ``before``. Then n1 runs ``here`` and n3 runs ``there``, and all receive both."""
+    world = EventualWorld(1, form=form)
+    for name, commands in (("n2", before), ("n1", here), ("n3", there)):
+        for words in commands.split(";"):
+            world.members[name].run(*words.split())
+        if name != "n1":
+            world.settle(0.1)
+    return world
+
+
+def ttls(world):
+    return {one.run("TTL", "k") for one in world.members.values()}
+
+
+@FORMATS
+def test_push_and_remove_in_one_transaction(form):
+    world = EventualWorld(1, form=form)
+    world.members["n1"].run("RPUSH", "k", "done", "first", "done")
+    world.members["n1"].transaction([("RPUSH", "k", "second"), ("LREM", "k", 0, "done")])
+    world.settle(0.1)
+    world.crash("n1", lost=(0,))
+    assert [one.run("LRANGE", "k", 0, -1) for one in world.members.values()] == [[b"first", b"second"]] * 3
+
+
+@pytest.mark.parametrize(
+    ("before", "here", "there", "ttl"),
+    [
+        ("HSET k a 1 b 1; EXPIRE k 1000", "HSET k a 2", "HSET k b 2", 1000),
+        ("HSET k a 1; EXPIRE k 1000", "HDEL k a", "HSET k b 2", 1000),
+        ("HSET k a 1; EXPIRE k 60", "EXPIRE k 1000", "HSET k a 2", 1000),
+        ("HSET k a 1; EXPIRE k 1000", "EXPIRE k 60", "HSET k a 2", 60),
+        ("HSET k a 1; EXPIRE k 60", "PERSIST k", "HSET k a 2; EXPIRE k 90", -1),
+        ("RPUSH k a", "EXPIRE k 60", "RPUSH k b; LPOP k", 60),
+        ("SET k a EX 60", "EXPIRE k 1000", "APPEND k b", 1000),
+        ("SET k a", "EXPIRE k 60", "SET k b", -1),
+        ("SADD k a", "DEL k", "SADD k b; EXPIRE k 60", 60),
+        ("SADD k a", "DEL k; SADD k b", "EXPIRE k 60", -1),
+        ("INCR k", "DEL k; INCR k", "EXPIRE k 60", -1),
+        ("PING", "SADD k a; EXPIRE k 60", "SADD k b", 60),
+    ],
+)
+def test_the_ttl_after_concurrent_writes(before, here, there, ttl):
+    assert ttls(concurrently(before, here, there)) == {ttl}
+
+
+@FORMATS
+@pytest.mark.parametrize("add", ["INCR k", "HINCRBY k f 1", "ZINCRBY k 1 m"])
+def test_expire_works_after_a_delete_met_an_increment(add, form):
+    world = EventualWorld(1, form=form)
+    world.members["n2"].run(*add.split())
+    world.settle(0.1)
+    world.members["n1"].run("DEL", "k")
+    world.members["n2"].run(*add.split())
+    world.settle(0.1)
+    value, _ = world.members["n1"].content()[b"k"]
+    assert world.members["n1"].run("EXPIRE", "k", 100) == 1
+    world.settle(0.1)
+    assert ttls(world) == {100}
+    assert world.members["n3"].content()[b"k"][0] == value
+
+
+@pytest.mark.parametrize(
+    ("here", "there"), [("DEL k", "EXPIRE k 9000"), ("SREM k a", "SREM k b"), ("SREM k a b", "PING")]
+)
+def test_the_ttl_of_a_key_that_is_gone_is_collected(here, there):
+    world = concurrently("SADD k a b; EXPIRE k 1000", here, there)
+    world.settle(2)
+    for member in world.members.values():
+        assert not any(member.store.views[DATABASE].entries)
+        assert not member.store.graves
+
+
+def test_the_millisecond_that_stands_for_persist_is_a_deadline_too():
+    world = concurrently(f"SET k v PXAT {FOREVER}", "PING", "PING")
+    assert {one.run("PEXPIRETIME", "k") for one in world.members.values()} == {FOREVER + 1}
+
+
+def test_keys_that_expire_together_are_removed_in_steps():
+    world = EventualWorld(1, nodes=1)
+    node = world.members["n1"]
+    node.transaction([("SET", number, "v", "PX", 10) for number in range(EXPIRED_A_STEP + 5)])
+    world.wall.ms += 20
+    assert node.exchange.forget(world.now)
+    assert node.store.views[DATABASE].size == 5
+    assert not node.exchange.forget(world.now)
+    assert node.store.views[DATABASE].size == 0
+
+
+def test_expiry_keeps_up_with_more_writes_than_a_step_removes():
+    world = EventualWorld(1, nodes=1)
+    node, batch = world.members["n1"], 3 * EXPIRED_A_STEP
+    for turn in range(6):
+        node.transaction([("SET", f"{turn}:{number}", "v", "PX", 10) for number in range(batch)])
+        world.wall.ms += 20
+        node.exchange.forget(world.now)
+        assert node.store.views[DATABASE].size < batch, "the backlog grows"
+
+
+# ------------------------------------------------------------------ upgrades
+def test_format_2_is_written_only_once_a_member_has_seen_cluster_version_4():
+    world = concurrently("HSET k a 1 b 1; EXPIRE k 1000", "HSET k a 2", "DEL other", form=1)
+    for member in world.members.values():
+        assert {entry[0] for entry in member.entries} == {next(dump(member.store))[0]} == {1}
+    world.members["n1"].store.format = 2
+    world.members["n1"].run("HSET", "k", "c", 1)  # converts the TTL
+    world.settle(0.1)
+    assert world.members["n2"].entries[-1][0] == 2
+    world.members["n2"].run("HDEL", "k", "a", "c")
+    world.members["n3"].run("HSET", "k", "b", 2)
+    world.settle(0.1)
+    world.crash("n2", lost=(0,))
+    assert world.members["n2"].store.format == 2
+    assert ttls(world) == {1000}
