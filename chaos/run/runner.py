@@ -123,7 +123,13 @@ class Run:
             if not left:
                 left = self._rng.sample(self.plan.nemeses, len(self.plan.nemeses))
             self._one(left.pop(), until, observer)
+            if self._checks_failover:  # killing the next node while this one still starts would end the majority
+                self._guarded("serve on all nodes again", self.target.heal)
             self._await_writes()
+
+    @property
+    def _checks_failover(self) -> bool:
+        return self.plan.plain and failover.applies(self.plan.nemeses, len(self.target.present))
 
     def _await_writes(self) -> None:
         wanted = self.plan.writes_between
@@ -203,7 +209,7 @@ class Run:
         )
         checks.append(_check("errors", "clients get no error that they cannot place", self.load.findings))
         noticed: list[str] = []
-        if plan.plain and failover.applies(plan.nemeses, len(target.present)):
+        if self._checks_failover:
             noticed = failover.noticed(
                 self.load.doubts, self.faults, dict(zip(target.addresses, target.names, strict=True))
             )
