@@ -17,6 +17,7 @@ from enum import Enum, auto
 from typing import Final, Protocol, TypeAlias, cast
 
 import msgspec
+from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError, InvariantError
@@ -29,7 +30,6 @@ ORIGINS: Final = b"origins"
 """The name of this part."""
 ORIGINS_MAX: Final = 256
 """One more evicts the least recently used. An origin resends for a few seconds only, and an evicted one starts anew."""
-_SUM_MASK: Final = 2**64 - 1
 
 RunGroup: TypeAlias = Callable[[Context, Group, Sequence[Asker] | None, bool], object]
 """Applies one group for these askers. The flag says whether a result is needed if there are none."""
@@ -72,9 +72,12 @@ class Origins:
         self._run_group = run_group
         self.last: dict[int, int] = {}
         """The last sequence number applied for each origin, least recently used first."""
-        self.sum = 0
         self.local: LocalOrigin | None = None
         self._local_results: list[tuple[int, list[object]]] = []
+
+    @property
+    def sum(self) -> int:
+        return xxh3_64_intdigest(self.packed()) if self.last else 0
 
     def run(self, context: Context, group: Group, askers: Sequence[Asker] | None, answers: bool) -> object:
         """Apply a FORWARDED group. ``askers`` holds one :class:`Batch` on the leader that proposed it."""
@@ -106,10 +109,8 @@ class Origins:
         if last:
             del self.last[origin]
         elif len(self.last) >= ORIGINS_MAX:
-            evicted = next(iter(self.last))
-            self.sum -= _weight(evicted) * self.last.pop(evicted)
+            del self.last[next(iter(self.last))]
         self.last[origin] = sequence
-        self.sum = (self.sum + _weight(origin) * (sequence - last)) & _SUM_MASK
         return None
 
     def finish(self) -> None:
@@ -130,10 +131,4 @@ class Origins:
             self.last = msgspec.msgpack.decode(packed, type=dict[int, int]) if packed else {}
         except msgspec.DecodeError as error:
             raise InvariantError(f"the forwarding sessions of a snapshot are damaged: {error}") from error
-        self.sum = sum(_weight(origin) * sequence for origin, sequence in self.last.items()) & _SUM_MASK
         self._local_results.clear()
-
-
-def _weight(origin: int) -> int:
-    """An odd factor, so that a different sequence number changes the low bits of the sum, which the digest uses."""
-    return 2 * origin + 1

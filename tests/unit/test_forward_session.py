@@ -7,10 +7,11 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from raftkv.errors import NodeStoppedError, NoLeaderError, ProtocolError
+from raftkv.errors import NodeStoppedError, NoLeaderError, Position, ProtocolError
 from raftkv.machine.answers import encoded
 from raftkv.machine.batch import ALARM, FORWARDED, TXN, WATCH, Group, Watched, encode_group, groups, header
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.origins import Skipped
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.server.clients import GroupTicket, Ticket
 from raftkv.server.writes import Forwarder, Proposer, forward_receiver, forwarding
@@ -401,6 +402,18 @@ def test_an_entry_that_fails_and_is_replayed_is_answered_once(cluster, monkeypat
     b.machine.load(snapshot)
     b.catch_up()
     assert replies(first, second) == [b":1\r\n", b":2\r\n"]
+
+
+def test_an_aborted_command_of_a_batch_is_answered_from_the_log_and_not_repeated(cluster):
+    b = cluster.b
+    ticket = b.write([b"INCR", b"n"], [b"RPUSH", b"list", b"x"], [b"INCR", b"n"])
+    b.send()
+    ((entry, _),) = cluster.a.proposed
+    b.machine.apply(1, entry, [Position(1, 1)])
+    cluster.turn()
+    first, aborted, last = ticket.reply.splitlines()
+    assert (first, b"internal error" in aborted, last) == (b":1", True, b":2")
+    assert b.machine.apply(2, entry) == [Skipped.DUPLICATE]
 
 
 def test_a_halted_origin_that_loses_the_leader_does_not_wait_for_the_deadline(cluster):

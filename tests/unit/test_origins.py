@@ -4,6 +4,7 @@ import pytest
 
 from raftkv.errors import InvariantError
 from raftkv.machine.batch import ALARM, FORWARDED, OPEN, PLAIN, Group, encode_group, header
+from raftkv.machine.full_digest import full_digest
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.origins import ORIGINS_MAX, Skipped
 from raftkv.offline.entries import explain, one_line
@@ -63,9 +64,7 @@ def test_a_snapshot_keeps_the_sessions_and_the_order_of_their_eviction():
         assert len(one.origins.last) == ORIGINS_MAX
         assert 1 not in one.origins.last, "the least recently used"
         assert apply(one, batch(2, origin=0)) == [Skipped.DUPLICATE]
-    again = StateMachine()
-    again.load(machine.dump())
-    assert machine.origins.sum == restored.origins.sum == again.origins.sum
+    assert full_digest(machine) == full_digest(restored)
 
 
 def test_damaged_sessions_in_a_snapshot_are_refused():
@@ -74,13 +73,13 @@ def test_damaged_sessions_in_a_snapshot_are_refused():
         machine.origins.restore(b"\x91\x01", machine.keyspace)
 
 
-def test_the_sum_that_replicas_compare_covers_origin_and_sequence():
-    sums = set()
+def test_the_digest_covers_origin_and_sequence():
+    digests = set()
     for group in (batch(1), batch(2), batch(1, origin=8)):
         machine = StateMachine()
         apply(machine, group)
-        sums.add(machine.parts[b"origins"].sum)
-    assert len(sums - {0}) == 3
+        digests.add(full_digest(machine)[0])
+    assert len(digests) == 3
 
 
 def test_the_log_viewer_shows_the_commands_of_a_batch():

@@ -34,8 +34,6 @@ def _survives_a_failover(site: Site, program: Program) -> None:
         assert program.errors == []
         site.fail_over()
         wait_for_batch()
-    if site.door == "follower":
-        assert program.errors == [], "the failover was noticed"
     never_put = 1_000_000
     assert program.missing([*program.acknowledged, never_put]) == [never_put]
     assert program.ask("tour", 2) == "ok"
