@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from raftkv.errors import NodeStoppedError, NoLeaderError, Position, ProtocolError
+from raftkv.errors import ApplyFailedError, NodeStoppedError, NoLeaderError, Position, ProtocolError
 from raftkv.machine.answers import encoded
 from raftkv.machine.batch import ALARM, FORWARDED, TXN, WATCH, Group, Watched, encode_group, groups, header
 from raftkv.machine.machine import StateMachine
@@ -395,7 +395,7 @@ def test_an_entry_that_fails_and_is_replayed_is_answered_once(cluster, monkeypat
     b.machine.apply(1, cluster.log[0])
     with monkeypatch.context() as patch:
         patch.setattr(b.machine.runner, "answer_apart", None)
-        with pytest.raises(TypeError):
+        with pytest.raises(ApplyFailedError):
             b.machine.apply(2, cluster.log[1])
     cluster.turn()
     assert replies(first, second) == [b":1\r\n", None]

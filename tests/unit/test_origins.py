@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.errors import InvariantError
-from raftkv.machine.batch import ALARM, FORWARDED, OPEN, PLAIN, Group, encode_group, header
+from raftkv.machine.batch import ALARM, FORWARDED, OPEN, PLAIN, Group, encode_group, groups_in, header
 from raftkv.machine.full_digest import full_digest
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.origins import ORIGINS_MAX, Skipped
@@ -52,7 +52,7 @@ def test_nested_groups_get_distinct_ordinals():
 @pytest.mark.parametrize("inner", [batch(2), Group(ALARM, 0, 0, b"")])
 def test_a_batch_holds_only_forwardable_kinds(inner):
     with pytest.raises(InvariantError, match="which no node forwards"):
-        apply(StateMachine(), batch(1, inner=(inner,)))
+        list(groups_in(batch(1, inner=(inner,))))
 
 
 def test_a_snapshot_keeps_the_sessions_and_the_order_of_their_eviction():
