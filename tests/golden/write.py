@@ -52,6 +52,7 @@ from raftkv.eventual.store import Store
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
+    FORWARDED,
     OPEN,
     PLAIN,
     TICK,
@@ -128,6 +129,9 @@ def together(*commands: list[bytes]) -> Group:
     return Group(PLAIN, 0, len(commands), encode_commands(commands))
 
 
+FORWARDED_BATCH = Group(FORWARDED, 0, 0, encode_group(together([b"DEL", b"text"])), numbers=(0x0123456789, 2, 0))
+
+
 def state(*more: Group, cluster_version: int = 1) -> bytes:
     """A dumped state after all entries that concern it, and ``more``.
 
@@ -139,6 +143,8 @@ def state(*more: Group, cluster_version: int = 1) -> bytes:
             machine.apply(index, payload)
     if more:
         machine.apply(index + 1, header(STAMP_MS, cluster_version) + b"".join(map(encode_group, more)))
+    if cluster_version >= V4:
+        machine.quarantine.strike([b"INCR", b"n"], STAMP_MS)
     return b"".join(machine.dump())
 
 
@@ -216,9 +222,12 @@ def write_entries(path: Path) -> None:
 
 def write_batch(path: Path, version: int) -> None:
     """One entry of commands. The versions differ in which there may be."""
-    if version >= 3:
+    if version == 4:
+        path.write_bytes(header(STAMP_MS, 4) + encode_group(FORWARDED_BATCH))
+        return
+    if version == 3:
         script = [b"RAFT.AS", b"~a* resetchannels -@all +get", b"0123:7", b"EVAL", b"return 1", b"0"]
-        path.write_bytes(header(STAMP_MS, version) + encode_group(together(script)) + encode_group(NEW_USERS))
+        path.write_bytes(header(STAMP_MS, 3) + encode_group(together(script)) + encode_group(NEW_USERS))
         return
     words = [b"SET", b"text", b"value"] if version == 1 else [b"SETBIT", b"bits", b"7", b"1"]
     path.write_bytes(header(STAMP_MS, version) + b"".join(plain(0, 1, [encode_command(words)])))
@@ -285,6 +294,8 @@ def read_snapshot(path: Path) -> Any:
         "scripts": [[name.decode(), text.decode(), passes] for name, text, passes in scripts],
         "receipts": {name.hex(): one.hex() for name, one in machine.receipts.by_name.items()},
         "cluster_version": machine.cluster_version if machine.cluster_version >= V4 else None,
+        "quarantine": [[one.name.decode(), one.width, one.count, one.until_ms] for one in machine.quarantine.strikes.values()],
+        "origins": machine.origins.last,
         "functions": [[name.decode(), text.decode()] for name, text in functions],
     }  # fmt: skip
     return {
@@ -399,7 +410,7 @@ def current() -> Iterator[tuple[str, Any]]:
         (1, [modes_group([5])]),
         (2, [modes_group([5]), room, together(*SCRIPTS), waits, taken]),
         (3, [NEW_USERS]),
-        (4, [NEW_USERS]),
+        (4, [NEW_USERS, FORWARDED_BATCH]),
     ):
         version = state_version(state(*more, cluster_version=cluster_version))
         name = f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{version}"

@@ -106,6 +106,7 @@ def test_what_is_written_today_is_the_same(name, tmp_path):
     if name in {
         "batch-1",
         "batch-2",
+        "batch-4",
         "eventual-2",
         "log-1",
         "log-2",
