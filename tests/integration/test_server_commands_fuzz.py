@@ -178,6 +178,7 @@ def repair(port, settings):
 
     def done():
         with suppress(ConnectionError), Wire(port) as admin:
+            admin.do("CLIENT", "KILL", "LADDR", f"127.0.0.1:{port}")  # a sequence can outlast its client
             return all(admin.do(*one) == OK for one in (("CLIENT", "UNPAUSE"), ("FAULT", "HEAL"), settings))
         return False
 
