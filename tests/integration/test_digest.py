@@ -60,7 +60,7 @@ def lead(cluster: Cluster, place: int) -> None:
     wait_until(lambda: cluster.leader() == place, f"node {place} leads")
 
 
-@pytest.mark.parametrize("leader", [0, 1], ids=["leader", "follower"])
+@pytest.mark.parametrize("leader", [0, pytest.param(1, marks=pytest.mark.soak)], ids=["leader", "follower"])
 def test_a_diverged_replica_is_repaired_under_writes_and_keeps_its_old_snapshot(make_cluster, leader):
     cluster = start(make_cluster, 3, [0], digest_interval=32)
     lead(cluster, leader)
@@ -80,6 +80,7 @@ def test_a_diverged_replica_is_repaired_under_writes_and_keeps_its_old_snapshot(
     assert len(list((cluster.members[0].data / "snapshots" / "replaced").iterdir())) == 1
     assert "internal error" not in cluster.log(0)
     cluster.kill(0)
+    cluster.patches.clear()
     cluster.heal()
     cluster.wait_converged()
     for place in range(3):
