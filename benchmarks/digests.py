@@ -7,6 +7,7 @@ client waiting, and how long a state repair takes.
 from __future__ import annotations
 
 import argparse
+import os
 import tempfile
 import time
 from pathlib import Path
@@ -31,6 +32,12 @@ def metric(client: Any, name: str) -> float:
 def processor_s(client: Any) -> float:
     """Processor time of the node's own process."""
     return metric(client, "process_cpu_seconds_total")
+
+
+def children_s(client: Any) -> float:
+    """Processor time of the node's children that have ended."""
+    fields = Path(f"/proc/{client.info('server')['process_id']}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
 
 
 def measure_comparison(leader: Any) -> None:
@@ -62,12 +69,13 @@ def measure_repair(leader: Any, follower: Any) -> None:
     """Print how long a follower is paused when the leader has to write a snapshot for it."""
     leader.set("probe", "v")
     source = leader.info("raft")["raft_node"]
-    began, before = time.monotonic(), processor_s(follower)
+    began, before, written = time.monotonic(), processor_s(follower), children_s(leader)
     follower.execute_command("RAFT.REPAIR", source)
     wait_until(lambda: not follower.info("raft")["raft_state_repair"], "the repair has ended", WITHIN_S)
     print(
         f"repair: {time.monotonic() - began:.1f} s; the follower's processor time {processor_s(follower) - before:.1f} s"
     )
+    print(f"the source's processor time for its snapshot: {children_s(leader) - written:.1f} s")
 
 
 def main() -> None:

@@ -104,7 +104,9 @@ class DivergingWorld(World):
                 raise Violation("digest", f"{', '.join(diverged)} diverged and was not repaired")
             for member in map(self.members.__getitem__, diverged):
                 replica = member.replica
-                if healthy and member.up and replica.verifier.unresolved and self._copied():
+                voters = replica.core.voters  # members may have left, so that the others are no majority any more
+                is_stuck = self._copied() or 2 * len(set(healthy) & set(voters)) <= len(voters)
+                if healthy and member.up and replica.verifier.unresolved and is_stuck:
                     member.call(replica.state_repair.start, healthy, replica.core.committed, "an operator chose")
             self.scheduler.run_until(self.scheduler.now + 0.1)
         for member in self.members.values():

@@ -31,6 +31,8 @@ PERIOD_S: Final = 480.0
 RETRY_S: Final = 10.0
 """Least time to the first round after a start, and to the next one after a round without full agreement."""
 REST_MIN_S: Final = 1.0
+REST_FAILED_S: Final = 120.0
+"""Least time to the next round after the leader's own digest failed: its cost is unknown, and memory may be short."""
 CPU_SHARE: Final = 0.005
 """Rounds earlier than PERIOD_S are spaced so that they take at most this share of a core."""
 ROUNDS_KEPT: Final = 8
@@ -83,6 +85,8 @@ class DigestVerifier:
         self._opened = 0
         self._own: tuple[int, int] | None = None
         """The round that the digester works for."""
+        self._is_owed = False
+        """The last digest that was begun has not been delivered."""
         self._due: tuple[int, int] | None = None
         self.due_index = 0
         """:meth:`take_digest` must be called right after this entry is applied; 0: none."""
@@ -113,6 +117,7 @@ class DigestVerifier:
             return
         if digester.running:
             digest = digester.poll()
+            self._is_owed = digest is None
             if digest is not None and self._own in self._rounds and not core.apply_paused:
                 copied = self._snapshots.is_unconfirmed_copy
                 report = DigestReport(*self._own, self._rounds[self._own].index, digest, copied)
@@ -127,7 +132,8 @@ class DigestVerifier:
         elapsed = core.monotonic() - self._last_began
         if elapsed >= PERIOD_S:
             return True
-        if elapsed < max(REST_MIN_S, cpu_s / CPU_SHARE) or not (peers := self._peers()):
+        rest_s = REST_FAILED_S if self._is_owed else REST_MIN_S
+        if elapsed < max(rest_s, cpu_s / CPU_SHARE) or not (peers := self._peers()):
             return False
         last = self._rounds[max(self._rounds)] if self._rounds else _Round(0)
         if core.applied - last.index >= self._interval:
@@ -163,7 +169,7 @@ class DigestVerifier:
         """The state machine stands at :attr:`due_index`."""
         self.due_index = 0
         if self._digester is not None and not self._digester.running and not self._core.apply_paused:
-            self._own = self._due
+            self._own, self._is_owed = self._due, True
             self._digester.start()
 
     def on_report(self, peer: str, message: DigestReport) -> None:

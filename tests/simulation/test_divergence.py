@@ -7,7 +7,7 @@ import pytest
 from chaos.sim.divergence import DivergingWorld
 from chaos.sim.profiles import PROFILES
 from chaos.sim.world import judged, pinned
-from raftkv.consensus.verification import CPU_SHARE, PERIOD_S, RETRY_S, DigestVerifier
+from raftkv.consensus.verification import CPU_SHARE, PERIOD_S, REST_FAILED_S, RETRY_S, DigestVerifier
 from raftkv.machine.sessions import Session
 from tests.simulation.repair_group import Cluster
 
@@ -97,6 +97,14 @@ def test_digest_interval_yields_to_the_processor_budget(make):
         group.submit()
         group.run(0.1)
     assert leader.outcomes == ["agreed"] * 2
+
+
+def test_a_leader_whose_digest_fails_does_not_keep_the_others_busy(make):
+    group = make(2, interval=1)
+    leader, began = group.leader(), []
+    leader.replica.verifier._digester.start = lambda: began.append(group.scheduler.now)
+    group.until(lambda: len(began) == 2, 2 * REST_FAILED_S, step=1.0)
+    assert began[1] - began[0] == pytest.approx(REST_FAILED_S, abs=1)
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
