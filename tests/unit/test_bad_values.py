@@ -22,7 +22,6 @@ from raftkv.store.slots import SLOTS
 SPOILERS = {
     "element of a wrong type": lambda database, key: database.set(key, deque([1])),
     "value of an unknown type": lambda database, key: database.set(key, 1.5),
-    "expiry out of range": lambda database, key: (database.set(key, b"v"), database.set_expiry(key, 1 << 70)),
 }
 
 
@@ -65,6 +64,15 @@ def test_a_bad_value_does_not_hide_a_difference_in_its_slot(machine):
     before = full_digest(machine)[0]
     machine.keyspace[3].set(b"{slot}good", b"changed")
     assert full_digest(machine)[0] != before
+
+
+def test_an_expiry_out_of_range_is_named_by_its_key():
+    machine = StateMachine()
+    apply(machine, b"SET", b"bad", b"v", b"EX", b"100")
+    machine.keyspace[3].expiries[b"bad"] = 1 << 70  # set_expiry refuses it
+    assert places(full_digest(machine)[1]) == [(3, b"bad")]
+    with pytest.raises(BadValuesError, match="key 'bad'"):
+        list(machine.dump())
 
 
 def ended(task):
