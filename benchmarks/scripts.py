@@ -31,7 +31,8 @@ DATA = """for i = 1, 10000 do
   redis.call('SADD', 'set', 'm' .. i) redis.call('ZADD', 'zset', i, i) redis.call('XADD', 'stream', i, 'f', i)
   if i <= 1000 then redis.call('GEOADD', 'geo', i / 100, i / 200, i) redis.call('PFADD', 'hll', i) end
 end
-redis.call('SET', 'big', string.rep('x', 1e6)) redis.call('SET', 'text', string.rep('ab', 500))"""
+redis.call('SET', 'big', string.rep('x', 1e6)) redis.call('SETBIT', 'zeros', 8e6, 1)
+redis.call('SET', 'text', string.rep('ab', 500))"""
 DOCUMENT = "redis.call('JSON.SET', 'doc', '$', cjson.encode(numbers(5000)))"
 HELPERS = """local function numbers(n) local t = {} for i = 1, n do t[i] = i * 7919 % 10007 end return t end
 local function records(n) local t = {} for i = 1, n do t[i] = {id = i, name = 'user ' .. i, tags = {'a', 'b'}} end return t end
@@ -83,7 +84,7 @@ ZRANGESTORE d zset 0 -1|ZRANDMEMBER zset 100|SUNIONSTORE d set set|SINTERCARD 2 
 HRANDFIELD hash|HSCAN hash 0|SSCAN set 0|ZSCAN zset 0|SCAN 0|SCAN 0 MATCH none COUNT 1000|KEYS none*|RANDOMKEY|DBSIZE|SORT list LIMIT 0 1
 SORT list BY k* STORE d|COPY zset d REPLACE|COPY list d REPLACE|DUMP hash|DUMP stream|XADD new * f v|XRANGE stream - +|XRANGE stream 5000 + COUNT 1|XINFO STREAM stream
 GEOADD geo 1 1 x|GEODIST geo 1 2|GEOSEARCH geo FROMLONLAT 5 2.5 BYRADIUS 50 km|GEOSEARCH geo FROMLONLAT 5 2.5 BYRADIUS 5000 km COUNT 1
-PFADD hll 1|PFCOUNT hll|PFMERGE d hll|APPEND big x|SETBIT big 9 1|SETRANGE big 9 x|GETRANGE big 5 9|BITCOUNT big|BITPOS big 0|BITOP XOR d big big
+PFADD hll 1|PFCOUNT hll|PFMERGE merged hll|APPEND big x|SETBIT big 9 1|SETRANGE big 9 x|GETRANGE big 5 9|BITCOUNT big|BITPOS zeros 1|BITOP XOR d big big
 BITFIELD big INCRBY u8 0 1|LCS text text|LCS text text LEN|MEMORY USAGE hash SAMPLES 0|JSON.GET doc $[1]|JSON.GET doc $..none|JSON.GET doc|JSON.NUMINCRBY doc $[1] 1
 TIME|PUBLISH c m|NOTHING"""
 ORDINARY = {

@@ -32,7 +32,7 @@ class Run:
 
 Cost = Callable[[Run], int]
 PUBLISH_STEPS: Final = 500
-JSON_WORK_STEPS: Final = 100
+JSON_WORK_STEPS: Final = 150
 """For each step that a JSON command counts (:mod:`raftkv.documents.work`)."""
 
 
@@ -72,15 +72,13 @@ def _keys(argv: Argv) -> list[bytes]:
     return TABLE[argv[0].upper()].keys_of(argv)
 
 
-def _resized(steps: int, per_unit: float, *, per_word: int = 0) -> Cost:
+def _resized(steps: int, per_unit: float) -> Cost:
     """For commands that cost what they add to their key, or remove from it."""
-    return lambda run: (
-        steps + per_word * len(run.argv) + int(per_unit * abs(size_of(run.db, run.argv[1]) - run.size_before))
-    )
+    return lambda run: steps + int(per_unit * abs(size_of(run.db, run.argv[1]) - run.size_before))
 
 
 def _whole_database(run: Run) -> int:
-    return SLOTS * 6 + run.db.size * 40
+    return SLOTS * 6 + run.db.size * 80
 
 
 def _scan(run: Run) -> int:
@@ -90,8 +88,40 @@ def _scan(run: Run) -> int:
     return 500 + slots * 12 + min(_option(run.argv, b"COUNT", 10) + run.db.size // SLOTS, run.db.size) * 120
 
 
-def _scan_collection(run: Run) -> int:
-    return 500 + run.size_before * 2 + min(_option(run.argv, b"COUNT", 10), run.size_before) * 40
+def _scan_set(run: Run) -> int:
+    return 500 + min(_option(run.argv, b"COUNT", 10), run.size_before) * 20
+
+
+def _string_write(run: Run) -> int:
+    """A string is changed in place, but copied when it grows."""
+    size = size_of(run.db, run.argv[1])
+    grown = size // 128 + (size - run.size_before) // 8 if size > run.size_before else 0
+    return 50 * len(run.argv) + grown
+
+
+def _difference(run: Run) -> int:
+    name = run.argv[0].upper()
+    sizes = [size_of(run.db, key) for key in _keys(run.argv)[name.endswith(b"STORE") :]] or [0]
+    return 1000 + sum(min(size, sizes[0]) for size in sizes) * (80 if name.startswith(b"Z") else 15)
+
+
+def _list_edit(run: Run) -> int:
+    """LREM and LINSERT stop at the match that they look for. Where that was is not known afterwards."""
+    wanted = abs(_number(run.argv, 2)) if run.argv[0].upper() == b"LREM" else run.size_before + 1
+    stopped_early = wanted > 0 and run.reply == wanted
+    return 200 + (min(run.size_before, 2000) if stopped_early else run.size_before) * 4
+
+
+def _memory_usage(run: Run) -> int:
+    size = size_of(run.db, run.argv[2]) if len(run.argv) > 2 else 0
+    is_string = len(run.argv) > 2 and isinstance(run.db.raw(run.argv[2]), bytes)
+    return 2000 + (0 if is_string else min(_option(run.argv, b"SAMPLES", 5) or size, size) * 30)
+
+
+def _bit_search(run: Run) -> int:
+    """BITPOS stops at the first bit that matches."""
+    found = isinstance(run.reply, int) and run.reply >= 0
+    return min(_bit_range(run), 300 + run.reply // 32) if found else _bit_range(run)
 
 
 def _intersection(run: Run) -> int:
@@ -121,11 +151,11 @@ def _bit_range(run: Run) -> int:
 
 def _sort(run: Run) -> int:
     patterns = sum(word.upper() in {b"BY", b"GET"} for word in run.argv[2:])
-    return 1000 + run.size_before * (80 + 150 * patterns)
+    return 1000 + run.size_before * (180 + 150 * patterns)
 
 
 def _lcs(run: Run) -> int:
-    return 1000 + run.size_before * (size_of(run.db, run.argv[2]) // 64 + 50)
+    return 1000 + run.size_before * (size_of(run.db, run.argv[2]) // 64 + 100)
 
 
 def _stored(run: Run) -> int:
@@ -139,7 +169,9 @@ def _geo_search(run: Run) -> int:
 
 
 def _copy(run: Run) -> int:
-    return 1000 + (run.size_before // 8 if isinstance(run.db.raw(run.argv[1]), bytes) else run.size_before * 40)
+    if isinstance(run.db.raw(run.argv[1]), bytes):
+        return 1000 + run.size_before // 8
+    return 1000 + run.size_before * (60 if run.argv[0].upper() == b"DUMP" else 4)
 
 
 _COSTS: Final[dict[str, Cost | None]] = {
@@ -149,35 +181,38 @@ _COSTS: Final[dict[str, Cost | None]] = {
     HSTRLEN SADD SREM SISMEMBER SMISMEMBER SMEMBERS SCARD ZSCORE ZMSCORE ZCARD XLEN""": None,
     "MGET MSET MSETNX RENAME RENAMENX MOVE LMOVE RPOPLPUSH LMPOP BLMPOP SMOVE OBJECT": _fixed(300, per_word=50),
     "CINCR CDECR CINCRBY CGET": _fixed(500),
-    "INCRBYFLOAT HINCRBYFLOAT XSETID XGROUP MEMORY SCRIPT FUNCTION": _fixed(800),
-    "ZADD ZINCRBY ZREM ZRANK ZREVRANK ZCOUNT ZLEXCOUNT XACK XDEL": _fixed(100, per_word=100),
+    "INCRBYFLOAT HINCRBYFLOAT ZCOUNT ZLEXCOUNT XSETID XGROUP SCRIPT FUNCTION": _fixed(800),
+    "ZADD ZINCRBY ZREM ZRANK ZREVRANK XACK XDEL": _fixed(100, per_word=100),
     "SPOP SRANDMEMBER ZRANDMEMBER ZPOPMIN ZPOPMAX ZMPOP BZMPOP": _fixed(400, per_item=200),
     "ZRANGE ZREVRANGE ZRANGEBYSCORE ZREVRANGEBYSCORE ZRANGEBYLEX ZREVRANGEBYLEX": _fixed(1500, per_item=10),
-    "XRANGE XREVRANGE XREAD XREADGROUP XPENDING XCLAIM XAUTOCLAIM XINFO": _fixed(2000, per_item=100),
+    "XRANGE XREVRANGE XREAD XREADGROUP XPENDING XCLAIM XAUTOCLAIM XINFO": _fixed(2500, per_item=800),
     "GEOADD GEOPOS GEODIST GEOHASH": _fixed(1000, per_word=500),
     "GEOSEARCH GEOSEARCHSTORE GEORADIUS GEORADIUS_RO GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO": _geo_search,
     "PFADD": _fixed(1000, per_word=500),
-    "PFCOUNT PFMERGE PFDEBUG": _fixed(0, per_word=20_000),
+    "PFCOUNT PFMERGE PFDEBUG": _all_keys(5000, 30),
     "PFSELFTEST": _fixed(50_000_000),
     "FLUSHDB FLUSHALL SWAPDB": _fixed(300_000),
-    "APPEND SETRANGE SETBIT": _resized(100, 0.125),
-    "BITFIELD BITFIELD_RO": _resized(300, 0.125, per_word=100),
+    "APPEND SETRANGE SETBIT BITFIELD BITFIELD_RO": _string_write,
     "LTRIM": _resized(400, 5),
     "ZREMRANGEBYRANK ZREMRANGEBYSCORE ZREMRANGEBYLEX XTRIM": _resized(1200, 40),
     "XADD": _resized(800, 20),
     "LINDEX LSET LRANGE": _list_range,
     "LPOS": _list_search,
-    "LREM LINSERT": _first_key(200, 4),
+    "LREM LINSERT": _list_edit,
     "HRANDFIELD": _first_key(500, 1),
-    "BITCOUNT BITPOS": _bit_range,
+    "BITCOUNT": _bit_range,
+    "BITPOS": _bit_search,
+    "MEMORY": _memory_usage,
     "BITOP": _all_keys(500, 0.25),
-    "SUNION SUNIONSTORE SDIFF SDIFFSTORE": _all_keys(500, 15),
-    "ZUNION ZUNIONSTORE ZDIFF ZDIFFSTORE": _all_keys(1000, 80),
+    "SDIFF SDIFFSTORE ZDIFF ZDIFFSTORE": _difference,
+    "SUNION SUNIONSTORE": _all_keys(500, 15),
+    "ZUNION ZUNIONSTORE": _all_keys(1000, 80),
     "SINTER SINTERSTORE SINTERCARD ZINTER ZINTERSTORE ZINTERCARD": _intersection,
     "ZRANGESTORE": _stored,
     "KEYS RANDOMKEY": _whole_database,
     "SCAN": _scan,
-    "SSCAN HSCAN ZSCAN": _scan_collection,
+    "SSCAN": _scan_set,
+    "HSCAN ZSCAN": _first_key(500, 12),
     "SORT SORT_RO": _sort,
     "LCS": _lcs,
     "COPY DUMP": _copy,

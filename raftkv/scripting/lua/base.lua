@@ -39,6 +39,7 @@ end
 
 local function note_object_key(table, key)
   serial_of(key)
+  core.stop_charging_memory()
   for _ = 1, 100 do -- as far as Lua follows __newindex
     if type(table) ~= "table" then return end
     sorted[table] = sorted[table] or true
@@ -198,6 +199,15 @@ local function check_caught(message)
   spend(150)
 end
 
+local UNPACK_MAX = 7900
+
+-- Calls `body` with the first `count` arguments of a list and then `...`: more than unpack can return at once.
+local function call_with(body, arguments, count, ...)
+  if count == 0 then return body(...) end
+  spend(select("#", ...))
+  return call_with(body, arguments, count - 1, arguments[count], ...)
+end
+
 local function protected(body, ...)
   local count = select("#", ...)
   if type(body) ~= "function" then
@@ -207,6 +217,10 @@ local function protected(body, ...)
   if count == 0 then return xpcall(body, handler) end
   local arguments = { ... }
   spend(count)
+  if count > UNPACK_MAX then
+    local rest = count - UNPACK_MAX
+    return xpcall(function() return call_with(body, arguments, rest, unpack(arguments, rest + 1, count)) end, handler)
+  end
   return xpcall(function() return body(unpack(arguments, 1, count)) end, handler)
 end
 

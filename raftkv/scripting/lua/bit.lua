@@ -90,7 +90,10 @@ core.G.bit, core.band = core.protect(Bit), band
 -- ------------------------------------------------------------ numbers and bytes, most significant first
 -- A whole number in two's complement of 64 bits, cut or padded with zeros to `size` bytes.
 local function integer_bytes(value, size)
-  if size == 1 then return char(value % 256) end
+  local a, b, c, d = value % 256, value % 2 ^ 16, value % 2 ^ 24, value % 2 ^ 32
+  if size == 1 then return char(a) end
+  if size == 2 then return char((b - a) / 256, a) end
+  if size == 4 then return char((d - c) / 2 ^ 24, (c - b) / 2 ^ 16, (b - a) / 256, a) end
   local bytes = { 0, 0, 0, 0, 0, 0, 0, 0 }
   for at = size, 1, -1 do
     local low = at > size - 8 and value % 256 or 0
@@ -102,8 +105,13 @@ end
 -- Of more than eight bytes, only the last eight count.
 local function integer_of(text, signed)
   local high, low, size = 0, 0, #text
-  for at = size > 8 and size - 7 or 1, size do
-    if at > size - 4 then low = low * 256 + byte(text, at) else high = high * 256 + byte(text, at) end
+  if size == 4 then
+    local a, b, c, d = byte(text, 1, 4)
+    low = ((a * 256 + b) * 256 + c) * 256 + d
+  else
+    for at = size > 8 and size - 7 or 1, size do
+      if at > size - 4 then low = low * 256 + byte(text, at) else high = high * 256 + byte(text, at) end
+    end
   end
   if signed and size > 0 and byte(text, size > 8 and size - 7 or 1) >= 128 then
     if size <= 4 then return low - 256 ^ size end

@@ -26,6 +26,7 @@ local environment = { ["(type)"] = type, ["(zero)"] = 0, ["(compare)"] = false }
 local spent, stop = 0, nil -- `stop` is why the script must end: "steps", "memory", "restart" or "host"
 local threshold -- KiB in use at which `collect` is called
 local base, live, charged = 0, 0, 0 -- KiB in use before the run and after the last collection; bytes charged since
+local exact -- whether the memory in use is the same on every replica
 local too_deep = private and rawequal or getinfo -- one call either way, and always false in a private state
 
 local function halt(reason)
@@ -53,7 +54,7 @@ local function collect(more, garbage)
   else
     collectgarbage("stop")
   end
-  spend(math.max(small, 0) * STEPS_PER_KIB + live * 8)
+  if exact then spend(math.max(small, 0) * STEPS_PER_KIB + live * 8) end
 end
 
 local function tick()
@@ -126,7 +127,7 @@ function core.arm(bytes)
   end
   -- Collect early, while the memory is still in the processor's cache.
   if collectgarbage("count") > base + 4096 then core.settle() end
-  spent, stop = 0, nil
+  spent, stop, exact = 0, nil, true
   environment["(compare)"] = bytes > LONG and compare
   sethook(tick, "", INTERVAL)
 end
@@ -135,6 +136,9 @@ function core.arm_coroutine(thread)
   spend(INTERVAL) -- it may end before its first tick
   sethook(thread, tick, "", INTERVAL)
 end
+
+-- When a table with objects as keys is resized depends on their addresses. From now on memory must not cost steps.
+function core.stop_charging_memory() exact = false end
 
 function core.stopped() return stop end
 
