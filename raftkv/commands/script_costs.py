@@ -95,8 +95,8 @@ def _scan_set(run: Run) -> int:
 def _string_write(run: Run) -> int:
     """A string is changed in place, but copied when it grows."""
     size = size_of(run.db, run.argv[1])
-    grown = size // 128 + (size - run.size_before) // 8 if size > run.size_before else 0
-    return 50 * len(run.argv) + grown
+    grown = size // 80 + (size - run.size_before) // 8 if size > run.size_before else 0
+    return 100 * len(run.argv) + grown
 
 
 def _difference(run: Run) -> int:
@@ -185,11 +185,12 @@ _COSTS: Final[dict[str, Cost | None]] = {
     "ZADD ZINCRBY ZREM ZRANK ZREVRANK XACK XDEL": _fixed(100, per_word=100),
     "SPOP SRANDMEMBER ZRANDMEMBER ZPOPMIN ZPOPMAX ZMPOP BZMPOP": _fixed(400, per_item=200),
     "ZRANGE ZREVRANGE ZRANGEBYSCORE ZREVRANGEBYSCORE ZRANGEBYLEX ZREVRANGEBYLEX": _fixed(1500, per_item=10),
-    "XRANGE XREVRANGE XREAD XREADGROUP XPENDING XCLAIM XAUTOCLAIM XINFO": _fixed(2500, per_item=800),
+    "XRANGE XREVRANGE XREAD XREADGROUP XPENDING XCLAIM XAUTOCLAIM XINFO": _fixed(2500, per_item=100),
     "GEOADD GEOPOS GEODIST GEOHASH": _fixed(1000, per_word=500),
     "GEOSEARCH GEOSEARCHSTORE GEORADIUS GEORADIUS_RO GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO": _geo_search,
     "PFADD": _fixed(1000, per_word=500),
-    "PFCOUNT PFMERGE PFDEBUG": _all_keys(5000, 30),
+    "PFCOUNT PFDEBUG": _fixed(0, per_word=70_000),
+    "PFMERGE": _fixed(0, per_word=200_000),
     "PFSELFTEST": _fixed(50_000_000),
     "FLUSHDB FLUSHALL SWAPDB": _fixed(300_000),
     "APPEND SETRANGE SETBIT BITFIELD BITFIELD_RO": _string_write,

@@ -287,7 +287,9 @@ def _time(ctx: Context, argv: Argv) -> Reply:
     return [b"%d" % seconds, b"%d" % (milliseconds * 1000)]
 
 
-def _ping(_ctx: Context, argv: Argv) -> Reply:
+def _ping(ctx: Context, argv: Argv) -> Reply:
+    if len(argv) > 2 and ctx.version >= V4:
+        raise CommandError("wrong number of arguments for 'ping' command")
     _exactly(argv, 1, 2)
     return argv[1] if len(argv) > 1 else "PONG"
 
