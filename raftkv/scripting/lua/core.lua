@@ -89,9 +89,9 @@ end
 
 environment["(concat)"] = function(total, left, right)
   local bytes = 0
-  if type(left) == "string" then bytes = #left else spent = spent + 80 end -- a number is formatted
+  if type(left) == "string" then bytes = #left else spent = spent + 200 end -- a number is formatted
   if right then
-    if type(right) == "string" then bytes = bytes + #right else spent = spent + 80 end
+    if type(right) == "string" then bytes = bytes + #right else spent = spent + 200 end
   end
   total, spent = total + bytes, spent + bytes / 16
   if total > LONG then
