@@ -15,6 +15,7 @@ from raftkv.commands.stream_args import check_trim, parse_end, parse_id, parse_n
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.store.stream import ID_MAX, ID_MIN, Entry, Id, Stream, id_after, id_of, id_text
+from raftkv.versions import V4
 
 _ENTRY_BYTES_MAX: Final = 1 << 30
 
@@ -58,7 +59,7 @@ def xadd(ctx: Context, argv: Argv) -> Reply:
         raise CommandError("Elements are too large to be stored")
     if stream is None:
         stream = made(ctx, argv[1])
-    stream.append(entry_id, words)
+    stream.append(entry_id, words, legacy=ctx.version < V4)
     trim(stream)
     ctx.db.touch(argv[1])
     return id_text(entry_id)

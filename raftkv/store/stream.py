@@ -115,22 +115,24 @@ class Block(NamedTuple):
         _, size, taken, _ = _HEAD.unpack_from(self.rows)
         return bool(taken >= BLOCK_ENTRIES or size + sum(map(len, words)) >= BLOCK_BYTES)
 
-    def append(self, entry_id: Id, words: Sequence[bytes]) -> None:
+    def append(self, entry_id: Id, words: Sequence[bytes], *, legacy: bool = False) -> None:
         """Put an entry behind all others."""
         own = tuple(words[::2]) != self.fields
         self.data.extend(encode_command(words if own else words[1::2]))
         _, size, taken, gone = _HEAD.unpack_from(self.rows)
-        size += self._redis_bytes(entry_id, words, own=own)
+        size += self._redis_bytes(entry_id, words, own=own, legacy=legacy)
         _HEAD.pack_into(self.rows, 0, entry_id, size, taken + 1, gone)
         self.rows.extend(_ROW.pack(entry_id, gone + len(self.data) + own * _OWN_FIELDS))
 
-    def _redis_bytes(self, entry_id: Id, words: Sequence[bytes], *, own: bool) -> int:
+    def _redis_bytes(self, entry_id: Id, words: Sequence[bytes], *, own: bool, legacy: bool) -> int:
         """Flags, the difference to the first id, the words, and how many elements all that is."""
         (ms, sequence), (first_ms, first_sequence) = _ID.unpack(entry_id), _ID.unpack(self.first)
         count = len(words) // 2
         numbers = [0, _signed(ms - first_ms), _signed(sequence - first_sequence), 2 * count + 4 if own else count + 3]
         if own:
             numbers.append(count)
+        if legacy and ms - first_ms >= 1 << 63:
+            del numbers[1:]
         return sum(map(listpack.integer_bytes, numbers)) + sum(
             map(listpack.element_bytes, words if own else words[1::2])
         )
@@ -350,15 +352,19 @@ class Stream:
         return UNKNOWN
 
     # ------------------------------------------------------------ change
-    def append(self, entry_id: Id, words: Sequence[bytes]) -> None:
-        """Add an entry, whose id must be above :attr:`last_id`."""
+    def append(self, entry_id: Id, words: Sequence[bytes], *, legacy: bool = False) -> None:
+        """Add an entry, whose id must be above :attr:`last_id`.
+
+        ``legacy`` keeps a mistake of cluster versions before 4, which decides where blocks end: an id that is 2**63 ms
+        or more after its block's first one is counted as too few bytes.
+        """
         blocks, fields = self.blocks, tuple(words[::2])
         if not blocks:
             blocks.append(Block.begin(entry_id, fields))
         elif blocks[-1].full_for(words):
             before = blocks[-1] = blocks[-1].copy()  # without the room that it had for more
             blocks.append(Block.begin(entry_id, before.fields if fields == before.fields else fields))
-        blocks[-1].append(entry_id, words)
+        blocks[-1].append(entry_id, words, legacy=legacy)
         _, length, added = _COUNTS.unpack_from(self._counts)
         _COUNTS.pack_into(self._counts, 0, entry_id, length + 1, added + 1)
 

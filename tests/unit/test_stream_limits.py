@@ -89,6 +89,22 @@ def test_ids_in_one_block_may_be_more_than_63_bits_apart(version):
     assert [entry[0] for entry in run(machine, "XRANGE t - +")] == [b"1-1", last.encode()]
 
 
+def far_apart(version, **options):
+    """The digest after a pipeline whose last two ids are more than 2**63 ms after the first."""
+    machine = StateMachine(**options)
+    commands = [command.encode().split() for command in ("XADD s 1-1 f v", f"XADD s {2**63 + 5}-1 f v", "XADD s * f v")]
+    machine.apply(1, header(1000, version) + b"".join(plain(0, 3, list(map(encode_command, commands)))))
+    return machine.digest()[0]
+
+
+def test_the_fast_path_counts_the_same_bytes_for_ids_that_are_far_apart():
+    assert far_apart(V4, answers_all=False) == far_apart(V4)
+
+
+def test_version_3_counts_those_bytes_as_it_did_when_it_was_released():
+    assert far_apart(V3) == "8adfff8ab62e3993295c443c511ba6e5"
+
+
 def test_consumer_numbers_wrap_around_and_skip_those_in_use():
     group = Group(ID_MIN, 0)
     group.consumer(b"first", 1)
