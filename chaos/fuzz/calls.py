@@ -222,7 +222,8 @@ def _text(usual: words.Words, unusual: Callable[[Random, bool], bytes]) -> Emit:
 
 def _payload(valid: Callable[[], words.Words]) -> Emit:
     def emit(generator: Generator, argv: Argv) -> None:
-        argv.append(generator.pick(valid()) if generator.random() < 0.3 else payloads.damaged(generator.rng, valid()))
+        is_damaged = generator.random() < min(7 * generator.boundary_share, 0.8)
+        argv.append(payloads.damaged(generator.rng, valid()) if is_damaged else generator.pick(valid()))
         if generator.random() < 0.6:
             argv.append(b"REPLACE")  # the key or the library nearly always exists
 

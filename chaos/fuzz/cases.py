@@ -64,15 +64,20 @@ class CaseWriter:
         self._session = bytes.fromhex(Sessions().open(1, 0, _SESSION_TTL_MS, words.START_MS).decode())
 
     def log(self, commands: int, version: int | None = None) -> list[Step]:
-        """Entries with every kind of group. Without a ``version`` some logs begin before the last upgrade."""
-        rng = self._rng
-        upgrade_at = commands // 2 if rng.random() < 0.1 else 0
+        """Entries with every kind of group.
+
+        Without a ``version`` some logs begin before the upgrade to version 4. They have no boundary values until then,
+        because replicas of version 3 disagree on a few, and old logs must keep their meaning.
+        """
+        rng, boundary_share = self._rng, self._generator.boundary_share
+        upgrade_at = commands // 4 if rng.random() < 0.1 else 0
         opening = Group(batch.OPEN, 0, 0, b"", numbers=(_SESSION_TTL_MS,))
         steps = [Step(1, words.START_MS, version or V3, [opening, self._fixtures()])]
         while self._written < commands:
             self._index += 1
             now = version or (V3 if self._written < upgrade_at else LATEST)
             self._generator.legacy = now < V4
+            self._generator.boundary_share = boundary_share if version or now >= V4 else 0.0
             groups = [group for _ in range(rng.randint(1, 12)) for group in self._requests()]
             self._add_limits(groups, now)
             reads = [self._generator.call(one) for one in self._generator.commands(3) if not one.write]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import os
 import resource
 import shlex
 import signal
@@ -80,13 +81,18 @@ def _prepare_worker() -> None:
     gc.set_threshold(200_000)  # each database allocates 16384 dicts, which would start a collection every time
 
 
+def _cpu_seconds() -> float:
+    """Of this process and its children."""
+    return time.process_time() + os.times().children_user + os.times().children_system
+
+
 def _run(case: Case, only: frozenset[int] | None) -> tuple[Failure | None, float]:
     """The failure, if any, and the CPU seconds that the case took."""
-    started = time.process_time()
+    started = _cpu_seconds()
     steps = case.steps()
     failure = _failure(case, steps if only is None else select(steps, only))
     gc.collect()
-    return failure, time.process_time() - started
+    return failure, _cpu_seconds() - started
 
 
 def search(cases: Sequence[Case], *, jobs: int, shrink_runs: int, only: frozenset[int] | None = None) -> int:
@@ -103,7 +109,7 @@ def search(cases: Sequence[Case], *, jobs: int, shrink_runs: int, only: frozense
             if failure is not None:
                 kinds[failure.kind] += 1
                 if kinds[failure.kind] == 1:
-                    print(f"found {failure.kind}: {replay_command(case)}", flush=True)
+                    print(f"found {failure.kind}: {replay_command(case, sorted(only or ()))}", flush=True)
                     reports.append(shrinker.submit(report, case, failure, shrink_runs, only))
             if time.monotonic() - printed_at > _PROGRESS_S:
                 printed_at = time.monotonic()
