@@ -14,13 +14,16 @@ from dataclasses import dataclass, field
 from itertools import count, islice
 from typing import Any, Final
 
-from raftkv.commands.args import parse_float, parse_int, syntax_error
+from raftkv.commands.args import STRING_BYTES_MAX, parse_float, parse_int, syntax_error
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.protocol.replies import Reply
 from raftkv.steps import in_order
 from raftkv.store.keyspace import Database, type_name
+from raftkv.versions import V4
 
+LOOKUPS_MAX: Final = 1 << 23
+"""The most elements times GET patterns. With several patterns, a short command could otherwise fill memory."""
 _WORDS: Final = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
 """What follows each option."""
 _ITSELF: Final = b"#"
@@ -164,11 +167,16 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
     if value is not None and type_name(value) not in ("list", "set", "zset"):
         raise WrongTypeError
     found: Sequence[bytes | None] = [] if value is None else _elements(ctx.db, value, options)
+    is_bounded = bool(options.get) and ctx.version >= V4
+    if is_bounded and len(options.get) > 1 and len(found) * len(options.get) > LOOKUPS_MAX:
+        raise CommandError(f"SORT would return more than {LOOKUPS_MAX} values and was not run; use LIMIT or fewer GETs")
     if options.get:
         lookups = [_lookup(ctx.db, pattern) for pattern in options.get]
         found = [find(element) for element in found for find in lookups]  # type: ignore[arg-type]  # no None yet
     if options.target is None:
         return list(found)
+    if is_bounded and sum(map(len, filter(None, found))) > STRING_BYTES_MAX:  # GET may find one value many times
+        raise CommandError(f"SORT with GET would store more than {STRING_BYTES_MAX} bytes and was not run; use LIMIT")
     ctx.db.store(options.target, deque(one or b"" for one in found))
     return len(found)
 

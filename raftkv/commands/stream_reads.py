@@ -7,6 +7,7 @@ Semantics and texts are those of Redis 7.0: https://redis.io/docs/latest/command
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
@@ -19,7 +20,10 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, Named, Reply
 from raftkv.store.consumers import UNKNOWN, Consumer, Group
 from raftkv.store.stream import ID_MAX, ID_MIN, Id, Stream, id_after, id_text
+from raftkv.versions import V4
 
+REPEATED_BYTES_MAX: Final = 16 << 20
+"""The most that streams may hold, added up over their second and later mentions in one command."""
 _NEW: Final = ID_MAX
 """``>`` of XREADGROUP, which so means the same as the last id there can be."""
 _LENGTHS: Final = {b"BLOCK": 2, b"COUNT": 2, b"GROUP": 3, b"NOACK": 1}
@@ -94,6 +98,15 @@ def _parse(argv: Argv, *, grouped: bool) -> _Options:
     return found
 
 
+def _check_repeats(ctx: Context, keys: list[bytes]) -> None:
+    """Each mention of a stream may copy all of it into the reply. Raises CommandError when repeats make that too much."""
+    if ctx.version < V4 or len(keys) == 1:
+        return
+    repeated = [(ctx.db.peek(key), mentions - 1) for key, mentions in Counter(keys).items() if mentions > 1]
+    if sum(value.memory() * repeats for value, repeats in repeated if isinstance(value, Stream)) > REPEATED_BYTES_MAX:
+        raise CommandError("a large stream is named more than once, so nothing was read; name each stream once")
+
+
 # ------------------------------------------------------------------ waiting
 def _alone(argv: Argv, key: bytes) -> Argv:
     keys = stream_keys(argv)
@@ -149,6 +162,7 @@ def xread(ctx: Context, argv: Argv) -> Reply:
             )
         last_id = ID_MIN if stream is None else stream.last_id
         wanted.append((key, stream, last_id if raw == b"$" else parse_id(raw)))
+    _check_repeats(ctx, options.keys)
     found = Named()
     for key, stream, after in wanted:
         if stream is not None and stream.last_entry_id > after:
@@ -178,6 +192,7 @@ def xreadgroup(ctx: Context, argv: Argv) -> Reply:
                 "specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set."
             )
         wanted.append((key, stream, group, _NEW if raw == b">" else parse_id(raw)))
+    _check_repeats(ctx, options.keys)
     found = Named()
     for key, stream, group, after in wanted:
         if after == _NEW and stream.last_entry_id <= group.last_id:
