@@ -111,7 +111,7 @@ class CaseWriter:
             calls.append([b"DEL", *words.KEYS])
         elif draw < 0.3:
             calls += rng.choice(fixtures.SMALL)
-        elif draw < 0.305:
+        elif draw < 0.31:
             calls += rng.choice((*fixtures.LARGE, fixtures.DEFINITIONS))
         return calls
 
@@ -177,6 +177,10 @@ class CaseWriter:
         if self._end_of_limit is not None:
             groups.insert(at, self._end_of_limit)
             self._end_of_limit = None
+        elif draw > 0.97 and version >= V4:  # commands are refused, or evict keys, as soon as they have added so much
+            evictable = self._rng.choice((memory.NONE, memory.ANY, memory.EXPIRING))
+            groups.insert(at, memory.capping(0, self._rng.choice((0, 2000, 20_000)), evictable))
+            self._end_of_limit = memory.capping(0, None)
         elif draw < 0.02:
             groups.insert(at, memory.filling(full=True))
             self._end_of_limit = memory.filling(full=False)

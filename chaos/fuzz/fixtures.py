@@ -30,6 +30,7 @@ SMALL: Final = (
         "DEL stream; XADD stream 1-1 f v; XADD stream 2-0 f 1; XADD stream 3-0 a b c d; XGROUP CREATE stream g 0; "
         "XREADGROUP GROUP g c COUNT 2 STREAMS stream >"
     ),
+    _commands(f'JSON.SET j2 $ {_DOCUMENT}; JSON.SET j2 $.long "{"x" * 1100}"'),  # long documents are stored parsed
     _commands(f'DEL json j2; JSON.SET json $ {_DOCUMENT}; JSON.SET j2 $ {{"n":2}}'),
 )
 DEFINITIONS: Final = [
@@ -37,10 +38,11 @@ DEFINITIONS: Final = [
     *([b"FUNCTION", b"LOAD", b"REPLACE", text] for text in lua.LIBRARIES[:2]),
     *([b"SCRIPT", b"LOAD", text] for text in lua.SCRIPTS[:3]),
 ]
-_MANY: Final = " ".join(map(str, range(300)))
+_MANY: Final = " ".join(map(str, range(270)))
 LARGE: Final = (
-    *(_commands(f"{start} {_MANY}") for start in ("RPUSH list", "SADD set", "HSET hash", "ZADD zset", "PFADD sketch")),
-    _commands(";".join(["XADD stream * f v"] * 110)),
+    *(_commands(f"{start} {_MANY}") for start in ("RPUSH list", "SADD set", "HSET hash", "PFADD sketch")),
+    _commands("ZADD zset " + " ".join(f"{number % 7} {number}" for number in range(1100))),
+    _commands("XADD stream * f v;" * 270 + "XREADGROUP GROUP g d STREAMS stream >"),
 )
 """Values beyond the sizes at which encodings change and stream blocks end."""
 

@@ -33,7 +33,7 @@ def _numbers(*numbers: int) -> Words:
 
 # ------------------------------------------------------------------ keys
 KEYS_BY_GROUP: Final[dict[str, Words]] = {
-    "string": _split("string int int float"),
+    "string": _split("string string int int int float sketch"),
     "bitmap": _split("string bits bits sketch"),
     "hyperloglog": _split("sketch sketch {t}sketch"),
     "list": _split("list list {t}list"),
