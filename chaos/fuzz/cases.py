@@ -83,7 +83,7 @@ class CaseWriter:
             reads = [self._generator.call(one) for one in self._generator.commands(3) if not one.write]
             self._written += len(reads)
             stamp_ms = steps[-1].stamp_ms + rng.choice(_PAUSES_MS)
-            steps.append(Step(self._index, stamp_ms, now, groups, reads, rng.random() < 0.02))
+            steps.append(Step(self._index, stamp_ms, now, groups, reads, rng.random() < 0.012))
         return steps
 
     def pipelines(self, commands: int, fault_share: float = 0.0) -> list[Step]:
@@ -111,7 +111,7 @@ class CaseWriter:
             calls.append([b"DEL", *words.KEYS])
         elif draw < 0.3:
             calls += rng.choice(fixtures.SMALL)
-        elif draw < 0.31:
+        elif draw < 0.306:
             calls += rng.choice((*fixtures.LARGE, fixtures.DEFINITIONS))
         return calls
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError
+from raftkv.machine.full_digest import full_digest
 from raftkv.machine.machine import StateMachine
 from raftkv.store import rdb, rebuild
 from raftkv.store.digest import digest_of
@@ -49,6 +50,11 @@ def state_of(machine: StateMachine) -> tuple[object, ...]:
     """The replicated state, with the keys as their digest."""
     parts = {name: part.packed() for name, part in machine.parts.items()}
     return machine.digest(), parts, machine.waiting.packed(), machine.sessions.by_id, machine.watches.by_key
+
+
+def check_same_full_state(kind: str, one: StateMachine, other: StateMachine) -> None:
+    """The digest that running nodes compare is the same, and every value can be digested."""
+    check_equal(kind, (full_digest(one)[0], []), full_digest(other))
 
 
 def check_digest_cache(machine: StateMachine) -> None:

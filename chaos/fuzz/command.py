@@ -11,11 +11,11 @@ from raftkv.errors import ConfigError
 
 
 def fuzz(
-    seeds: Annotated[str, typer.Option("--seeds", metavar="N|A..B", help="One case per seed.")] = "1..50",
+    seeds: Annotated[str, typer.Option("--seeds", metavar="N|A..B", help="One case per seed.")] = "1..20",
     commands: Annotated[
         int | None, typer.Option("--commands", metavar="N", help="Run so many commands, from the first seed on.")
     ] = None,
-    length: Annotated[int, typer.Option("--length", metavar="N", help="Commands in a case.")] = 2000,
+    length: Annotated[int, typer.Option("--length", metavar="N", help="Commands in a case.")] = 5000,
     mode: Annotated[
         str,
         typer.Option(

@@ -7,7 +7,14 @@ from random import Random
 from typing import Any, NamedTuple
 
 from chaos.fuzz.cases import Step
-from chaos.fuzz.checks import check_digest_cache, check_equal, check_redis_formats, check_replies, state_of
+from chaos.fuzz.checks import (
+    check_digest_cache,
+    check_equal,
+    check_redis_formats,
+    check_replies,
+    check_same_full_state,
+    state_of,
+)
 from raftkv.commands.registry import Argv
 from raftkv.fast import Ledger
 from raftkv.machine.batch import PLAIN, Group
@@ -94,9 +101,11 @@ class Replicas:
         """Restart the follower from a snapshot of ``source``, and pass that state through Redis' formats."""
         for machine in (self.leader, self.observed, self.follower):
             check_digest_cache(machine)
+        check_same_full_state("the follower's full digest differs", source, self.follower)
         self.follower = StateMachine(answers_all=False)
         self.follower.load(source.dump())
         check_equal("snapshot round trip differs", state_of(source), state_of(self.follower))
+        check_same_full_state("snapshot round trip differs", source, self.follower)
         check_equal("an index differs from one that is rebuilt", _index_entries(source), _index_entries(self.follower))
         check_redis_formats(source.keyspace)
 

@@ -20,8 +20,8 @@ from chaos.fuzz.modes import Case, Failure
 from chaos.fuzz.shrink import shrink
 
 MEMORY_BYTES_MAX: Final = 2 << 30
-CPU_S_PER_COMMAND: Final = 0.03
-"""Hundreds of times the average. A case that takes longer, and more than CPU_S_MIN, is taken to be in an endless loop."""
+CPU_S_PER_COMMAND: Final = 0.02
+"""A hundred times the average. A case that takes longer, and more than CPU_S_MIN, is taken to be in an endless loop."""
 CPU_S_MIN: Final = 30.0
 _SHOWN_ITEMS_MAX: Final = 60
 _PROGRESS_S: Final = 30.0
