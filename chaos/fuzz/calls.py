@@ -9,7 +9,8 @@ from itertools import accumulate
 from random import Random
 from typing import Final, TypeAlias
 
-import raftkv.machine.machine  # noqa: F401 -- fills the command table
+import raftkv.machine.machine
+import raftkv.server.commands  # noqa: F401 -- both fill the command table
 from chaos.fuzz import fixtures, lua, payloads, syntax, words
 from chaos.fuzz.words import Pool
 from raftkv.commands.registry import Argv, Command, all_commands

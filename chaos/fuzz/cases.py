@@ -11,7 +11,7 @@ from chaos.fuzz import fixtures, words
 from chaos.fuzz.calls import Generator
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError
-from raftkv.machine import batch, memory, waiting
+from raftkv.machine import batch, memory, quarantine, waiting
 from raftkv.machine.batch import Group, Run, Watched, commands_in
 from raftkv.machine.receipts import once
 from raftkv.machine.sessions import Sessions
@@ -38,11 +38,19 @@ class Step(NamedTuple):
     reads: Sequence[Argv] = ()
     """Served by the leader after the entry, outside the log."""
     fault: bool = False
-    """Before the entry a replica restarts from a snapshot; in an eventual database a link may change instead."""
+    """Before the entry the state makes a round trip through files; in an eventual database a link or a member fails."""
+    forwarded: int = 0
+    """Unless 0, the groups are one forwarded batch with this sequence number."""
+    abort: bool = False
+    """An abort record names the first command."""
 
     def entry(self) -> bytes:
         """As the log stores it."""
-        return batch.header(self.stamp_ms, self.version) + b"".join(map(batch.encode_group, self.groups))
+        body = b"".join(map(batch.encode_group, self.groups))
+        if self.forwarded:
+            commands = sum(group.commands for group in self.groups)
+            body = batch.encode_group(Group(batch.FORWARDED, 0, commands, body, numbers=(1, self.forwarded, 0)))
+        return batch.header(self.stamp_ms, self.version) + body
 
 
 def group_of(kind: int, database: int, commands: Sequence[Argv]) -> Group:
@@ -83,10 +91,20 @@ class CaseWriter:
             reads = [self._generator.call(one) for one in self._generator.commands(3) if not one.write]
             self._written += len(reads)
             stamp_ms = steps[-1].stamp_ms + rng.choice(_PAUSES_MS)
-            steps.append(Step(self._index, stamp_ms, now, groups, reads, rng.random() < 0.012))
+            step = Step(self._index, stamp_ms, now, groups, reads, rng.random() < 0.012)
+            steps.append(self._with_failures(step, steps[-1]) if now >= V4 else step)
         return steps
 
-    def pipelines(self, commands: int, fault_share: float = 0.0) -> list[Step]:
+    def _with_failures(self, step: Step, previous: Step) -> Step:
+        """Some entries are forwarded, or resent, and some have an aborted command."""
+        rng = self._rng
+        groups = [quarantine.clearing(), *step.groups] if previous.abort and rng.random() < 0.7 else step.groups
+        forwarded = 0
+        if groups[-1].kind != batch.ALARM and rng.random() < 0.2:
+            forwarded = previous.forwarded if previous.forwarded and rng.random() < 0.2 else step.position
+        return step._replace(groups=groups, forwarded=forwarded, abort=rng.random() < 0.01)
+
+    def pipelines(self, commands: int, fault_share: float) -> list[Step]:
         """Entries of one pipeline each."""
         steps = [Step(1, words.START_MS, LATEST, [self._fixtures()])]
         while self._written < commands:
@@ -175,7 +193,7 @@ class CaseWriter:
         """Sometimes memory or a disk is full, from somewhere in this entry to somewhere in the next."""
         at, draw = self._rng.randint(0, len(groups)), self._rng.random()
         if self._end_of_limit is not None:
-            groups.insert(at, self._end_of_limit)
+            groups.insert(len(groups) if self._end_of_limit.kind == batch.ALARM else at, self._end_of_limit)
             self._end_of_limit = None
         elif draw > 0.97 and version >= V4:  # commands are refused, or evict keys, as soon as they have added so much
             evictable = self._rng.choice((memory.NONE, memory.ANY, memory.EXPIRING))
@@ -184,10 +202,8 @@ class CaseWriter:
         elif draw < 0.02:
             groups.insert(at, memory.filling(full=True))
             self._end_of_limit = memory.filling(full=False)
-        elif draw < 0.04:
-            # Before version 4, replicas disagree on whether scripts see an alarm that their own entry raised.
-            raised = group_of(batch.ALARM, 0, [[b"RAISE", b"n2", b"NOSPACE", b"full"]])
-            groups.insert(at if version >= V4 else len(groups), raised)
+        elif draw < 0.04:  # a leader ends an entry after an alarm
+            groups.append(group_of(batch.ALARM, 0, [[b"RAISE", b"n2", b"NOSPACE", b"full"]]))
             self._end_of_limit = group_of(batch.ALARM, 0, [[b"CLEAR", b"n2", b"NOSPACE"]])
 
 
@@ -228,8 +244,9 @@ def show(argv: Argv) -> str:
 def describe(steps: Sequence[Step]) -> Iterator[str]:
     """A case for a report, line by line."""
     for step in steps:
-        fault = ", after a fault" if step.fault else ""
-        yield f"entry {step.position}, version {step.version}, at {step.stamp_ms - words.START_MS} ms{fault}"
+        notes = ", after a fault" * step.fault + ", first command aborted" * step.abort
+        notes += f", forwarded batch {step.forwarded}" if step.forwarded else ""
+        yield f"entry {step.position}, version {step.version}, at {step.stamp_ms - words.START_MS} ms{notes}"
         for group in step.groups:
             session = "" if group.run is None else f", session request {group.run.sequence}"
             yield f"  {_KIND_NAMES[group.kind]}, database {group.database}{session}"

@@ -47,7 +47,7 @@ class Case(NamedTuple):
         if self.mode == "eventual":
             return CaseWriter(rng, without=tuple(ABSENT)).pipelines(self.length, fault_share=0.1)
         if self.mode == "single":
-            return CaseWriter(rng).pipelines(self.length)
+            return CaseWriter(rng).pipelines(self.length, fault_share=0.005)
         return CaseWriter(rng).log(self.length, V3 if self.mode == "release" else None)
 
     def failure(self, steps: Sequence[Step]) -> Failure | None:

@@ -9,14 +9,18 @@ import json
 import logging
 import sys
 from collections.abc import Iterable, Iterator
+from enum import Enum
 from typing import Any
 
+import raftkv.server.commands  # noqa: F401 -- a server has a few more data commands
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode
 
 
 def _text(result: Any) -> str:
-    return repr(result if type(result) is tuple else encode(result, 3))
+    if type(result) is list:  # of a pipeline, or of a forwarded batch
+        return " ".join(map(_text, result))
+    return repr(result if isinstance(result, tuple | Enum) else encode(result, 3))
 
 
 def outcomes(log: Iterable[tuple[int, bytes]]) -> Iterator[list[str]]:

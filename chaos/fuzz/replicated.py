@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from random import Random
-from typing import Any, NamedTuple
+from types import SimpleNamespace
+from typing import Any, Final, NamedTuple
 
 from chaos.fuzz.cases import Step
 from chaos.fuzz.checks import (
@@ -16,12 +18,20 @@ from chaos.fuzz.checks import (
     state_of,
 )
 from raftkv.commands.registry import Argv
+from raftkv.errors import AbortedError, Position
 from raftkv.fast import Ledger
 from raftkv.machine.batch import PLAIN, Group
 from raftkv.machine.events import Events
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.origins import Skipped
+from raftkv.machine.stepper import ABORTED, QUARANTINED
 from raftkv.protocol.encoder import encode, encode_many
 from raftkv.versions import V4
+
+_ABORT_REPLIES: Final = re.compile(
+    "|".join(re.escape(AbortedError(one).message) for one in (ABORTED, QUARANTINED)).encode()
+)
+"""The internal errors that are expected once a case has aborted a command."""
 
 
 class _Pipeline(NamedTuple):
@@ -46,6 +56,15 @@ def _encoded(group: Group, result: Any, proto: int) -> bytes:
     return bytes(result[proto - 2]) if group.run is not None and type(result) is tuple else encode(result, proto)
 
 
+def _apply(machine: StateMachine, step: Step, entry: bytes, *, stepwise: bool = False) -> list[tuple[Group, Any]]:
+    """Each of the step's groups with its result; none for a forwarded batch that is a duplicate."""
+    aborted = [Position(1 if step.forwarded else 0, 0)] if step.abort else []  # the batch itself is group 0
+    results: Any = machine.apply(step.position, entry, aborted, (lambda _position: None) if stepwise else None)
+    if step.forwarded:
+        (results,) = results
+    return [] if isinstance(results, Skipped) else list(zip(step.groups, results, strict=True))
+
+
 def _index_entries(machine: StateMachine) -> list[object]:
     """The contents of all JSON indexes, which no digest covers."""
     found = [database.collections for database in machine.keyspace.databases if database.collections is not None]
@@ -57,8 +76,10 @@ class Replicas:
     """The three replicas.
 
     * ``leader`` runs pipelines through the fast path, accounts for memory and serves reads between entries.
-    * ``observed`` runs every command through its Python function, with keyspace notifications on.
-    * ``follower`` discards the replies to pipelines, and restarts from another replica's snapshot at each fault.
+    * ``observed`` runs every command through its Python function, with keyspace notifications on. It applies every
+      second entry step by step, as a node does that looks for a failing command.
+    * ``follower`` discards the replies to pipelines. At each fault it restarts from another replica's snapshot, or is
+      rolled back to that snapshot in place.
     """
 
     def __init__(self) -> None:
@@ -66,17 +87,20 @@ class Replicas:
         self.follower = StateMachine(answers_all=False)
         self.observed.observe(Events(lambda: self.observed.keyspace, lambda *_: None), wanted=True)
         self.leader.keyspace.databases[0].ledger = Ledger(1)
+        self._has_aborted = False
 
     def apply(self, step: Step) -> None:
         """Apply one entry everywhere and compare."""
         if step.fault:
-            self.check_round_trips(self.leader if step.position % 2 else self.observed)
+            self.check_round_trips(self.leader if step.position % 2 else self.observed, in_place=step.position % 4 < 2)
+        self._has_aborted |= step.abort
         entry, index, proto = step.entry(), step.position, 2 + step.position % 2
-        results = zip(step.groups, self.observed.apply(index, entry), strict=True)
+        results = _apply(self.observed, step, entry, stepwise=index % 4 < 2)
         expected = [_encoded(group, result, proto) for group, result in results]
-        check_replies(b"".join(expected), integers=step.version >= V4)
+        raw = b"".join(expected)
+        check_replies(_ABORT_REPLIES.sub(b"", raw) if self._has_aborted else raw, integers=step.version >= V4)
         check_equal("the leader replies differently", expected, self._apply_as_leader(step, entry, proto))
-        for group, reply, result in zip(step.groups, expected, self.follower.apply(index, entry), strict=True):
+        for (group, result), reply in zip(_apply(self.follower, step, entry), expected, strict=True):
             if not _is_pipeline(group):
                 check_equal("the follower replies differently", reply, _encoded(group, result, proto))
         if step.reads:
@@ -90,20 +114,28 @@ class Replicas:
                 check_equal("memory accounting has other keys", database.size, len(database.ledger))
 
     def _apply_as_leader(self, step: Step, entry: bytes, proto: int) -> list[bytes]:
-        self.leader.prepare(entry, [[_Pipeline(one.data, one.commands, one.database, proto)] for one in step.groups])
-        results: list[Any] = self.leader.apply(step.position, entry)
+        askers: list[Any] = [[_Pipeline(one.data, one.commands, one.database, proto)] for one in step.groups]
+        self.leader.prepare(entry, [[SimpleNamespace(owners=askers)]] if step.forwarded else askers)
+        results = _apply(self.leader, step, entry)
+        self.leader.forget(entry)
         return [
             getattr(result[0], "replies", result[0]) if _is_pipeline(group) else _encoded(group, result, proto)
-            for group, result in zip(step.groups, results, strict=True)
+            for group, result in results
         ]
 
-    def check_round_trips(self, source: StateMachine) -> None:
-        """Restart the follower from a snapshot of ``source``, and pass that state through Redis' formats."""
+    def check_round_trips(self, source: StateMachine, *, in_place: bool = False) -> None:
+        """Replace the follower's state by a snapshot of ``source``, and pass that state through Redis' formats."""
         for machine in (self.leader, self.observed, self.follower):
             check_digest_cache(machine)
         check_same_full_state("the follower's full digest differs", source, self.follower)
-        self.follower = StateMachine(answers_all=False)
-        self.follower.load(source.dump())
+        if in_place:
+            scratch = self.follower.scratch()
+            scratch.load(source.dump())
+            self.follower.discard()
+            self.follower.take_over(scratch)
+        else:
+            self.follower = StateMachine(answers_all=False)
+            self.follower.load(source.dump())
         check_equal("snapshot round trip differs", state_of(source), state_of(self.follower))
         check_same_full_state("snapshot round trip differs", source, self.follower)
         check_equal("an index differs from one that is rebuilt", _index_entries(source), _index_entries(self.follower))

@@ -62,6 +62,8 @@ def run(steps: Sequence[Step]) -> None:
         checked.keyspace.now_ms = step.stamp_ms
         for database in checked.keyspace.expiring():
             database.expire_due(1)  # the others stay: commands must treat them as missing
+        if step.fault:
+            check_redis_formats(checked.keyspace)
         held = []
         for group in step.groups:
             for argv in commands_in(group):

@@ -154,6 +154,7 @@ _BY_NAMES: Final = {
     "timeout": Pool(_split("0 0.05 1"), (*FLOATS, *INTEGERS)),
     "longitude": Pool(_split("13.36 15.08 0"), (*_split("180 -180 180.0001"), *FLOATS)),
     "latitude": Pool(_split("38.11 37.5 0"), (*_split("85.05112878 -85.05112878 90"), *FLOATS)),
+    "slot": Pool(_numbers(0, 15891, 16383), (b"16384", *INTEGERS)),  # 15891 is that of {t}
     "bit": Pool(_numbers(0, 1), INTEGERS),
     "encoding": Pool(_split("u8 i8 u1 i5 i64 u63"), _split("u64 i65 i0 u i1 I16 x8")),
     "cursor": Pool(_numbers(0, 0, 1, 9000), INTEGERS),

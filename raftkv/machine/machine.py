@@ -324,8 +324,6 @@ class StateMachine:
         if kind == ALARM:
             changed = self.alarms.apply(_alarm_of(commands), self.stamp_ms)
             self._note_alarms()
-            if context.version >= V4:  # scripts later in this entry must see the alarm, with or without observers
-                context.gate = self.runner
             return changed
         if kind == MODES:
             return self._change_modes(modes_of(commands))

@@ -10,13 +10,11 @@ from hypothesis import strategies as st
 from raftkv.commands.registry import TABLE
 from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.alarms import ALARMS_MAX, NOSPACE, Alarm, Alarms, NoSpaceError, check, clearing, raising
-from raftkv.machine.batch import ALARM, PLAIN, Group, Run, encode_group, header
-from raftkv.machine.events import Events
+from raftkv.machine.batch import ALARM, Group, Run
 from raftkv.machine.image import HEADER_BYTES
 from raftkv.machine.machine import StateMachine
-from raftkv.protocol.encoder import encode_command, encode_commands
+from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.replies import OK
-from raftkv.versions import V4
 from tests.unit.test_machine import START_MS, Replica, open_session, plain, tick, txn
 
 SET = (b"SET", b"key", b"value")
@@ -191,14 +189,3 @@ def test_what_is_no_alarm_gets_into_no_log(words):
 
 def test_a_long_reason_is_cut():
     check(raising("n1", NOSPACE, "ä" * 300))
-
-
-@pytest.mark.parametrize("observed", [False, True])
-def test_a_script_sees_an_alarm_that_its_own_entry_raised(observed):
-    machine = StateMachine()
-    if observed:
-        machine.observe(Events(lambda: machine.keyspace, lambda *_: None), wanted=True)
-    raised = Group(ALARM, 0, 1, encode_command([b"RAISE", b"n2", b"NOSPACE", b"full"]))
-    script = Group(PLAIN, 0, 1, encode_command([b"EVAL", b"return redis.pcall('SET', 'k', 1)", b"0"]))
-    _, [reply] = machine.apply(1, header(1000, V4) + encode_group(raised) + encode_group(script))
-    assert str(reply).startswith("NOSPACE")
