@@ -35,10 +35,13 @@ def with_key(words: Words, key: bytes) -> list[bytes]:
 
 
 def within_limits(words: Words) -> Words:
-    """The command with its counters lowered to what a command may set.
+    """The command with its values lowered to what a command may set.
 
-    A stream's counters keep growing after a command has set them to the maximum.
+    A stream's counters keep growing after a command has set them to the maximum, and XSETID can move its last id below
+    the highest deleted one.
     """
+    if words[0] == b"XSETID" and len(words) > 5:
+        words = (*words[:5], min(words[1], words[5], key=lambda text: [*map(int, text.split(b"-"))]))
     at = _COUNTER_POSITIONS.get(words[0])
     if at is None or len(words) <= at or int(words[at]) <= _COUNTER_MAX:
         return words

@@ -105,6 +105,16 @@ def test_version_3_counts_those_bytes_as_it_did_when_it_was_released():
     assert far_apart(V3) == "8adfff8ab62e3993295c443c511ba6e5"
 
 
+def test_a_last_id_below_a_deleted_one_is_restored_from_version_4_on():
+    machine = StateMachine()
+    for command in ("XADD s 9-0 f v", "XADD s 10-0 f v", "XDEL s 10-0", "XSETID s 9-0"):
+        run(machine, command)
+    restore = [b"RESTORE", b"t", b"0", run(machine, "DUMP s")]
+    assert str(run(machine, restore, V3)) == "ERR Bad data format"
+    assert run(machine, restore, V4) == "OK"
+    assert run(machine, "XINFO STREAM t")[b"max-deleted-entry-id"] == b"9-0"
+
+
 def test_consumer_numbers_wrap_around_and_skip_those_in_use():
     group = Group(ID_MIN, 0)
     group.consumer(b"first", 1)
