@@ -40,10 +40,10 @@ def _library(name: str, functions: dict[str, str], flags: str = "") -> bytes:
 LIBRARIES: Final = (
     _library("writes", {"f": _BODIES[0], "g": _BODIES[3]}),
     _library("reads", {"r": _BODIES[1]}, "'no-writes'"),
-    _library("other", {"F": _BODIES[4]}, "'allow-oom'"),
+    _library("other", {"Other": _BODIES[4]}, "'allow-oom'"),
 )
 LIBRARY_NAMES: Final = (b"writes", b"reads", b"other")
-FUNCTIONS: Final = (b"f", b"g", b"r", b"r", b"F")
+FUNCTIONS: Final = (b"f", b"g", b"r", b"r", b"Other", b"F")
 
 _VALUES: Final = (
     *[
@@ -192,5 +192,5 @@ def unusual_script(rng: Random, legacy: bool) -> bytes:
 def unusual_library(rng: Random, legacy: bool) -> bytes:
     """The same as a function, or as the options with which a library registers one."""
     if legacy or rng.random() < 0.7:
-        return _library("other", {"F": _statement(rng, legacy)})
+        return _library("other", {"Other": _statement(rng, legacy)})
     return f"#!lua name=other\nredis.register_function({_expression(rng, 1)}, {_expression(rng, 1)})".encode()

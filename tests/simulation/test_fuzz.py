@@ -227,7 +227,8 @@ def test_an_operation_that_a_member_drops_is_found(monkeypatch):
         return receive(store, operation)
 
     monkeypatch.setattr(Store, "receive", without_sets)
-    assert first_failure("eventual")[1].kind == "members do not converge"
+    # Anti-entropy may have repaired the difference before the end; that is a failure too.
+    assert first_failure("eventual")[1].kind in {"members do not converge", "a shard had to be repaired"}
 
 
 # ------------------------------------------------------------------ reports
