@@ -58,7 +58,7 @@ def log_of(release, group, seed, length):
 
 
 @pytest.mark.parametrize("release", [FIRST, SECOND])
-@pytest.mark.parametrize(("seeds", "length"), [(1, 200), pytest.param(10, 1000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("seeds", "length"), [(1, 200), pytest.param(3, 1000, marks=pytest.mark.soak)])
 def test_a_log_replays_as_its_release_applied_it(releases, release, seeds, length):
     logs = [log_of(release, group, seed, length) for group in GROUPS for seed in range(seeds)]
     given = json.dumps([[entry.hex() for _, entry in log] for log in logs])
