@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.commands.registry import TABLE
-from raftkv.errors import CommandError, InvariantError
+from raftkv.errors import ApplyFailedError, CommandError, InvariantError
 from raftkv.machine.answers import Apart
 from raftkv.machine.batch import DIGEST, OPEN, PLAIN, TICK, TXN, WATCH, Group, Run, Watched, encode_group, header
 from raftkv.machine.expiry import KEYS_BEFORE_V4
@@ -282,8 +282,9 @@ def test_anything_but_a_command_error_leaves_through_apply(monkeypatch, count):
         raise ZeroDivisionError
 
     monkeypatch.setitem(replica.machine.runner._direct, b"APPEND", (broken, command.arity))
-    with pytest.raises(ZeroDivisionError):
+    with pytest.raises(ApplyFailedError) as failure:
         replica.apply(plain(*[[b"APPEND", b"k", b"v"]] * count))
+    assert isinstance(failure.value.__cause__, ZeroDivisionError)
 
 
 @pytest.mark.parametrize("name", [b"SET", b"GET", b"INCR", b"set"])

@@ -1,0 +1,76 @@
+"""How long a cluster pauses when a command fails on every replica: ``python -m benchmarks.failed_apply [--keys N]``.
+
+The bug is injected into INCRBYFLOAT before the nodes start. Each row is the time from sending the command until the next
+write is acknowledged.
+"""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, Final
+
+import redis
+
+from benchmarks.expiry import VALUE, pipelines
+from chaos.cluster import Cluster, wait_until
+from raftkv.cli.topology import free_layout
+
+WITHIN_S: Final = 300.0
+BUG: Final = """
+import raftkv.commands
+from raftkv.commands.registry import TABLE
+
+def broken(context, argv):
+    raise MemoryError if argv[1] == b"memory" else ValueError
+
+object.__setattr__(TABLE[b"INCRBYFLOAT"], "function", broken)
+"""
+
+
+def measure(cluster: Cluster, client: Any, key: str, label: str) -> None:
+    """Print one row, and wait for the snapshots that follow an abort."""
+    cluster.wait_converged(WITHIN_S)
+    began = time.monotonic()
+    reply = client.pipeline(transaction=False).incrbyfloat(key, 1).execute(raise_on_error=False)[0]
+    client.set("probe", "v")
+    print(f"{label}: {time.monotonic() - began:.1f} s")
+    assert "was aborted; it had no effect" in str(reply), reply
+
+    def saved() -> bool:
+        return all(int((cluster.status(place) or {})["snapshot_index"]) >= index for place in cluster.running)
+
+    index = client.execute_command("RAFT.STATUS", "applied_index")[1] - 1
+    wait_until(saved, "the snapshots", WITHIN_S)
+    client.execute_command("RAFT.QUARANTINE", "CLEAR")
+
+
+def main() -> None:
+    """Fill a cluster and measure."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--keys", type=int, default=1_000_000)
+    parser.add_argument("--entries", type=int, default=50_000, help="single writes in the log before the last row")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as name:
+        cluster = Cluster(free_layout(3, Path(name)), request_timeout_ms=60_000)
+        cluster.patches = dict.fromkeys(range(3), BUG)
+        try:
+            cluster.start_all()
+            cluster.wait_ready()
+            client: Any = redis.Redis("127.0.0.1", cluster.ports[cluster.leader()], socket_timeout=WITHIN_S, protocol=2)
+            for names in pipelines(options.keys):
+                client.mset(dict.fromkeys(names, VALUE))
+            measure(cluster, client, "k", "keys in the log")
+            measure(cluster, client, "k", "keys in a snapshot")
+            measure(cluster, client, "memory", "keys in a snapshot, MemoryError")
+            for _ in range(options.entries):
+                client.incr("n")
+            measure(cluster, client, "k", f"keys in a snapshot, {options.entries} entries in the log")
+        finally:
+            cluster.close()
+
+
+if __name__ == "__main__":
+    main()
