@@ -18,7 +18,7 @@ from raftkv.server.clients import GroupTicket
 from raftkv.server.pubsub import CHANNELS_MARK, Others, PubSub
 from raftkv.server.waits import WAITS_MARK, Standing, Teller, Waiters
 from raftkv.server.writes import tick_group
-from raftkv.versions import V3
+from raftkv.versions import LATEST, V3
 
 STEP_S: Final = 0.1
 
@@ -112,7 +112,7 @@ class Home:
             one.met.get(home) == one.incarnation and self._meets(one) for one in member.others.values()
         ):
             member.unwitnessed += [one.answer[0] for one in member.machine.waiting.homes[home].values() if one.answer]
-        entry = header(member.machine.stamp_ms) + encode_group(group)
+        entry = header(member.machine.stamp_ms, LATEST) + encode_group(group)
         member.later(0.0, member.replica.propose, entry, done)
 
     # ------------------------------------------------------------ Office

@@ -43,6 +43,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.replicator import ReadReady
 from raftkv.server.clients import LINEARIZABLE, Consistency
 from raftkv.server.disk import alarm_group
+from raftkv.versions import LATEST
 
 TICK_S: Final = 0.02
 COALESCE_S: Final = 0.0001
@@ -538,7 +539,7 @@ class Member:
             answer(None if error is not None else result[0], error)
 
         stamp_ms = self.serving.time.wall_ms() if self.replica.core.is_leader else 0  # it is refused elsewhere
-        self.call(self.replica.propose, header(stamp_ms) + group, applied)
+        self.call(self.replica.propose, header(stamp_ms, LATEST) + group, applied)
 
     def read(self, command: list[bytes], done: Done, consistency: Consistency = LINEARIZABLE) -> None:
         """A read; ``done`` gets the reply, later, or an error."""
@@ -570,7 +571,7 @@ class Member:
         self._propose_own(encode_group(alarm_group(words)))
 
     def _propose_own(self, group: bytes) -> None:
-        self.later(0.0, self.replica.propose, header(self.machine.stamp_ms) + group, _nothing)
+        self.later(0.0, self.replica.propose, header(self.machine.stamp_ms, LATEST) + group, _nothing)
 
     def hand_over(self, target: str) -> None:
         """Transfer leadership."""
