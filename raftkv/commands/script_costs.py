@@ -78,14 +78,14 @@ def _resized(steps: int, per_unit: float) -> Cost:
 
 
 def _whole_database(run: Run) -> int:
-    return SLOTS * 6 + run.db.size * 80
+    return SLOTS * 6 + run.db.size * 120
 
 
 def _scan(run: Run) -> int:
     if not isinstance(run.reply, list) or not run.db.size:
         return 500
     slots = max((int(run.reply[0]) or SLOTS) - _number(run.argv, 1), 0)
-    return 500 + slots * 12 + min(_option(run.argv, b"COUNT", 10) + run.db.size // SLOTS, run.db.size) * 120
+    return 500 + slots * 30 + min(_option(run.argv, b"COUNT", 10) + run.db.size // SLOTS, run.db.size) * 150
 
 
 def _scan_set(run: Run) -> int:
