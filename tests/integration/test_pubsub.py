@@ -103,7 +103,7 @@ def test_who_does_not_read_his_messages_is_disconnected_and_nobody_else(make_clu
             assert sent < 1000
         taken(reader, 1)
         assert client.ping()
-    assert "pubsub_output_buffer_limit" in cluster.log(0)
+    cluster.wait_until(lambda: "pubsub_output_buffer_limit" in cluster.log(0), "the log's thread writes the reason")
 
 
 def test_in_resp2_a_subscriber_asks_for_nothing_else(shared_cluster):

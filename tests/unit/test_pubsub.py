@@ -77,6 +77,7 @@ class Node:
         self.applied += 1
         for message in messages:
             self.pubsub.published_here(b"PUBLISH", b"c", message)
+        self.pubsub.deliver_entry()
 
     def supports(self, peer, _version):
         return {self.name, peer} not in self.net.cut
