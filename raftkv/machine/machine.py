@@ -194,7 +194,13 @@ class StateMachine:
             quarantine.expect_records(self.index, len(aborted))
         elif on_step is None and not (quarantine.may_concern(entry) or quarantine.refuses(HOUSEKEEPING_COMMAND)):
             return None
-        return Stepper(quarantine, self.stamp_ms, aborted, on_step)
+        return Stepper(quarantine, self.stamp_ms, aborted, on_step, self._is_retry)
+
+    def _is_retry(self, kind: int, commands: Sequence[Argv]) -> bool:
+        words = commands[0]
+        if kind == WAITING:
+            return self.waiting.is_retry(words)
+        return words[0] == RECEIPTS and words[1] in self.receipts.by_name
 
     def _locate(self) -> Position | None:
         """The position of the command that raised, if the runner saw it and no other command has the same words."""

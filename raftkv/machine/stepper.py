@@ -35,12 +35,18 @@ class Stepper:
         now_ms: int,
         aborted: Sequence[Position],
         on_step: Callable[[Position], None] | None,
+        is_retry: Callable[[int, Sequence[Argv]], bool],
     ) -> None:
-        """``on_step`` is called with each position before its command runs."""
+        """``on_step`` is called with each position before its command runs.
+
+        ``is_retry`` says whether a group of this kind and these commands repeats a request that was executed. The
+        quarantine lets it pass: its client must get the first reply, not an error that says nothing was done.
+        """
         self._quarantine = quarantine
         self._now_ms = now_ms
         self._aborted = aborted
         self._on_step = on_step
+        self._is_retry = is_retry
         self.position = HOUSEKEEPING
         self._first = self._next = 0
 
@@ -56,8 +62,9 @@ class Stepper:
         if group.kind not in _REQUESTS:
             return self._refusal([(self.position, None)])
         try:
-            command = commands_in(group)[-1]
-        except (InvariantError, IndexError):
+            commands = commands_in(group)
+            command = None if self._is_retry(group.kind, commands) else commands[-1]
+        except (InvariantError, IndexError, ValueError):
             command = None  # applying the group fails, unless it is aborted
         return self._refusal([(self.position, command)])
 

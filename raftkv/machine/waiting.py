@@ -176,6 +176,16 @@ class Waiting:
             return self._gone(context, home, _turns(words))
         return self._over(context, home, int(words[0]), _turns(words[1:]))
 
+    def is_retry(self, words: Argv) -> bool:
+        """Whether a group with this first command asks again for a blocking command that waits or was answered."""
+        if words[0] != ASK:
+            return False
+        known = self.homes.get(words[1], {}).get(int(words[2]))
+        if known is not None and int(words[3]) <= known.turn:
+            return True
+        run = _run_of(words[2:])
+        return run is not None and ((run.session, run.sequence) in self._runs or self._sessions.has_answered(run))
+
     def _ask(self, context: Context, home: bytes, words: Argv, argv: Argv, ordinal: int) -> None:
         client, turn, patience_ms = map(int, words[:3])
         known = self.homes.get(home, {}).get(client)
@@ -185,7 +195,7 @@ class Waiting:
             return  # else it still waits, or this is a late copy of a command that is over
         if known is not None:
             self._forget(known)  # its client has gone on
-        run = Run(words[3], int(words[4]), int(words[5])) if len(words) > 3 else None
+        run = _run_of(words)
         resolve = _blocking(argv).resolve
         if resolve is not None:
             argv = resolve(context, argv)
@@ -437,6 +447,11 @@ def _blocking(argv: Argv) -> Blocking:
     found = lookup(argv).blocking
     assert found is not None  # no other command waits
     return found
+
+
+def _run_of(words: Argv) -> Run | None:
+    """The session request in the words of an ASK after its home, if there is one."""
+    return Run(words[3], int(words[4]), int(words[5])) if len(words) > 3 else None
 
 
 def _turns(words: Sequence[bytes]) -> dict[int, int]:
