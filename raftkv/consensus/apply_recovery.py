@@ -15,10 +15,12 @@ An abort must never undo an acknowledged write. Two rules ensure that:
 * A report is a durable promise not to try the entry again, even after a restart. Otherwise a replica could apply the
   entry and acknowledge it while the leader acts on its earlier report.
 * A replica that has applied the entry before, and now fails while replaying it, says so. The leader then leaves the
-  decision to an operator.
+  decision to an operator. Releases before cluster version 4 kept no record of what they applied, so the same holds for
+  an entry of such a version that was in the log when the process started.
 
-Caveats. The leader does not wait for a learner that is unreachable, and an operator can abort without a voter. If such
-a replica did apply the entry, it notices at the abort record and is repaired from the others.
+Caveats. An older release's entry that gets the process killed is aborted like a new one, because that release may have
+died in it too. The leader does not wait for a learner that is unreachable, and an operator can abort without a voter.
+If such a replica did apply the entry, it notices at the abort record and is repaired from the others.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ from raftkv.consensus.snapshots import Snapshots
 from raftkv.consensus.state_repair import StateRepair
 from raftkv.errors import HOUSEKEEPING, WHOLE_GROUP, ApplyFailedError, CommandError, InvariantError, Position
 from raftkv.replicator import Applied
+from raftkv.versions import V4
 
 RELEASE_SLOTS: Final = 512
 """Slots of the discarded state that are freed in one tick."""
@@ -96,6 +99,12 @@ class ApplyRecovery:
         self._suspect, self._died_at = progress.interrupted()
         """The entry to apply one command at a time, and where a process died while doing so."""
         self._promised = progress.promise
+        self._inherited = core.log.last_index
+        """The log at the start reached this far."""
+        self._first_tried = (self._suspect, self._promised.entry)
+        """Entries of that log which an earlier process of this release tried and did not finish."""
+        self._applied_before = False
+        """Whether the entry of that report may have been acknowledged."""
         self._is_discarded = False
         self._garbage: Staged | None = None
         self._rebuild: Iterator[None] | None = None
@@ -186,13 +195,25 @@ class ApplyRecovery:
         self._suspect, self._died_at = 0, None
         self._failure = Promise(index, self._core.log.term_at(index) or 0, len(aborted), *found)
         self._progress.start(0)
-        if index > self._progress.finished:
+        doubt = self._earlier_apply(index)
+        self._applied_before = bool(doubt)
+        if doubt:
+            self._pause(index, f"it failed at {found}, although {doubt}")
+        else:
             self._progress.make_promise(self._failure)
             self._promised = self._failure
             self._pause(index, f"it failed at {found}")
-        else:
-            self._pause(index, f"it failed at {found}, although this replica has applied it before")
         self.on_event(self._core.apply_paused, index)
+
+    def _earlier_apply(self, index: int) -> str:
+        """Why this replica may have acknowledged the entry; empty if it has not."""
+        if index <= self._progress.finished:
+            return "this replica has applied it before"
+        if index <= self._inherited and index not in self._first_tried:
+            ((entry, _, _),) = self._core.log.entries(index, 1)
+            if entry[1] < V4:
+                return "an older release may have applied it"
+        return ""
 
     def _pause(self, index: int, reason: str) -> None:
         self.paused_at = index
@@ -223,7 +244,7 @@ class ApplyRecovery:
             if self._restore():
                 self._resume()
         elif not self._repair_if_possible():
-            if core.is_leader and not self._holdouts() and self.paused_at > self._progress.finished:
+            if core.is_leader and not self._holdouts() and not self._applied_before:
                 self._abort(_ignore)
             # A valid state can be backed up, and can repair a replica that failed at an earlier entry.
             if not self._repair.active:
@@ -335,7 +356,7 @@ class ApplyRecovery:
     def _status(self) -> ApplyStatus:
         core = self._core
         entry, _, aborts, group, command = self._failure or (0, 0, 0, 0, 0)
-        before = 0 < entry <= self._progress.finished
+        before = entry > 0 and self._applied_before
         return ApplyStatus(
             core.applied, bool(core.apply_paused), not core.state_invalid, entry, aborts, group, command, before
         )
