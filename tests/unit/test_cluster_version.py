@@ -39,7 +39,8 @@ class Cluster(World):
         log = SimpleNamespace(term_at=lambda _index: self.applied_term)
         latest = Configuration.of(Member(one, disk=one, voter=one != "n3") for one in ("n1", *supported))
         self.replica = SimpleNamespace(
-            core=SimpleNamespace(is_leader=True, term=2, applied=9, log=log), membership=SimpleNamespace(latest=latest)
+            core=SimpleNamespace(is_leader=True, term=2, applied=9, log=log, apply_paused=""),
+            membership=SimpleNamespace(latest=latest),
         )
         self.versions = self.proposer.versions = ClusterVersion(self, self.machine, self)
 
@@ -120,6 +121,15 @@ def test_a_new_leader_applies_the_log_before_it_refuses_anything():
     cluster.barriers.pop()(0, None)
     cluster.run()
     assert ticket.got == [[0]]
+
+
+@pytest.mark.parametrize(("applied_term", "paused"), [(1, ""), (2, "it failed")], ids=["replaying", "paused"])
+def test_the_version_does_not_rise_before_the_leader_has_applied_its_log(applied_term, paused):
+    cluster = Cluster(n2=4)
+    cluster.machine.apply(1, header(1, 3))
+    cluster.applied_term, cluster.replica.core.apply_paused = applied_term, paused
+    cluster.run(sets(b"a"))
+    assert (cluster.entries, cluster.proposer.header()[1]) == ([], 3)
 
 
 def test_writes_do_not_wait_for_ever_for_that():

@@ -88,12 +88,16 @@ class ClusterVersion:
         """The version of an entry that is made now."""
         if self._machine.cluster_version == LATEST:
             return LATEST
+        return max(self._reached, self._agreed())
+
+    @property
+    def _reached(self) -> int:
         term, stamped = self._stamped
-        return max(self._machine.cluster_version, self._agreed(), stamped if term == self._term else V1)
+        return max(self._machine.cluster_version, stamped if term == self._term else V1)
 
     def stamp(self) -> int:
-        """:attr:`current`, for an entry that is about to be proposed."""
-        version = self.current
+        """The version of an entry that is about to be proposed: :attr:`current`, once :attr:`is_settled`."""
+        version = self.current if self.is_settled else self._reached
         self._stamped = (self._term, version)
         return version
 
@@ -103,9 +107,17 @@ class ClusterVersion:
 
     @property
     def is_settled(self) -> bool:
-        """False while entries of earlier terms, which may carry a higher version, wait to be applied."""
+        """False while entries of earlier terms wait to be applied, or the version would rise while apply is paused.
+
+        Those entries may carry a higher version. And if this release cannot apply one, the way out is a rollback, which
+        a single entry of a new version would prevent.
+        """
         core = self._raft.replica.core
-        return self.current == LATEST or not core.is_leader or core.log.term_at(core.applied) == core.term
+        if self._machine.cluster_version == LATEST or not core.is_leader:
+            return True
+        if core.apply_paused and self.current > self._reached:
+            return False
+        return core.log.term_at(core.applied) == core.term
 
     def settle(self, done: Callable[[RaftKVError | None], None]) -> None:
         """Call ``done`` once the entries of earlier terms are applied, or with the reason why they are not."""
