@@ -15,6 +15,7 @@ from raftkv.commands.registry import TABLE, Argv
 from raftkv.errors import ProtocolError
 from raftkv.machine.batch import ALARM, DIGEST, MODES, OPEN, ORDER, PLAIN, TICK, TXN, WAITING, WATCH, Group, commands_in
 from raftkv.machine.parts import V3_PARTS
+from raftkv.machine.quarantine import QUARANTINE
 from raftkv.machine.receipts import RECEIPTS
 from raftkv.protocol.parser import parse_commands
 from raftkv.versions import V1, V2, V3, V4
@@ -61,6 +62,8 @@ def group_need(group: Group, commands: Sequence[Argv] = ()) -> Need:
 
 
 def _order_need(order: Argv) -> Need:
+    if order[0] == QUARANTINE:
+        return NOTHING  # sent only after an abort record, which no earlier release can apply either
     if order[0] not in V3_PARTS:
         return Need(V4, "this request")
     needs = [Need(V3, V3_PARTS[order[0]])]
