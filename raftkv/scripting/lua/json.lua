@@ -51,7 +51,7 @@ local function array_length(table)
   local most, count = 0, 0
   for key in iterator(table), table do
     if type(key) ~= "number" or key < 1 or key % 1 ~= 0 then return end
-    if key > most then most = key end
+    if key > most then most = key < 2 ^ 31 and key or -2 ^ 31 end -- overflows as in C: timestamps make an object
     count = count + 1
   end
   if settings.ratio > 0 and most > count * settings.ratio and most > settings.safe then
