@@ -54,6 +54,14 @@ RUNAWAY = {
     "stack overflows": "local function f() f() end while true do pcall(f) end",
     "pairs": "local t = numbers(1e5) while true do for k in pairs(t) do end end",
     "unpack": "local t = numbers(7000) while true do unpack(t) end",
+    "varargs": "local function f(...) while true do select('#', ...) end end f(unpack(numbers(7000)))",
+    "many results": "local function f(n) if n > 0 then return n, f(n - 1) end end while true do f(3000) end",
+    "long numeral": "local s = string.rep('1', 1e5) while true do tonumber(s) end",
+    "next, emptied": "local t = numbers(1e5) for i = 1, 1e5 do t[i] = nil end while true do next(t) end",
+    "next, few left": "local t = {} for i = 1, 3e4 do t[-i] = i end for i = 4, 3e4 do t[-i] = nil end "
+    "while next(t) do end",
+    "next, draining": "local t = {} while true do for i = 1, 3e4 do t[-i] = i end "
+    "while next(t) do t[next(t)] = nil end end",
     "INCR": "while true do redis.call('INCR', 'n') end",
     "SCAN": "while true do redis.call('SCAN', 0, 'COUNT', 100) end",
     "KEYS": "while true do redis.call('KEYS', '*') end",
@@ -77,14 +85,15 @@ RUNAWAY = {
     "endless reply": "local t = {1} for i = 1, 60 do t = {t, t} end return t",
 }
 COMMANDS = """GET k1|SET k1 v|SET k1 v EX 100|EXPIRE k1 100|MGET k1 k2 k3|INCRBYFLOAT f 0.1|HSET hash 1 2|HGETALL hash|SMEMBERS set
-RPUSH new x|LINDEX list 5000|LRANGE list 5000 5001|LPOS list none|LREM list 0 none|LINSERT list BEFORE none x|LMOVE list list LEFT RIGHT
+RPUSH new x|LINDEX list 5000|LRANGE list 5000 5001|LPOS list none|LREM list 0 none|LINSERT list BEFORE none x|LINSERT list AFTER 9999 x
+LMOVE list list LEFT RIGHT
 LTRIM list 0 -1|ZADD zset 5 5|ZINCRBY zset 1 7|ZRANK zset 5000|ZRANGE zset 0 -1 WITHSCORES|ZRANGEBYSCORE zset 1 9 LIMIT 0 1
 ZRANGEBYSCORE zset -inf inf LIMIT 9000 1|ZCOUNT zset 1 9000|ZREMRANGEBYSCORE zset -2 -1|ZUNIONSTORE d 2 zset set|ZINTERSTORE d 2 zset zset
 ZRANGESTORE d zset 0 -1|ZRANDMEMBER zset 100|SUNIONSTORE d set set|SINTERCARD 2 set set|SINTERSTORE d set set|SDIFF set set|SRANDMEMBER set 100
 HRANDFIELD hash|HSCAN hash 0|SSCAN set 0|ZSCAN zset 0|SCAN 0|SCAN 0 MATCH none COUNT 1000|KEYS none*|RANDOMKEY|DBSIZE|SORT list LIMIT 0 1
 SORT list BY k* STORE d|COPY zset d REPLACE|COPY list d REPLACE|DUMP hash|DUMP stream|XADD new * f v|XRANGE stream - +|XRANGE stream 5000 + COUNT 1|XINFO STREAM stream
 GEOADD geo 1 1 x|GEODIST geo 1 2|GEOSEARCH geo FROMLONLAT 5 2.5 BYRADIUS 50 km|GEOSEARCH geo FROMLONLAT 5 2.5 BYRADIUS 5000 km COUNT 1
-PFADD hll 1|PFCOUNT hll|PFMERGE merged hll|APPEND big x|SETBIT big 9 1|SETRANGE big 9 x|GETRANGE big 5 9|BITCOUNT big|BITPOS zeros 1|BITOP XOR d big big
+GEOSEARCHSTORE d geo FROMLONLAT 5 2.5 BYRADIUS 5000 km COUNT 1|PFADD hll 1|PFCOUNT hll|PFMERGE merged hll|APPEND big x|SETBIT big 9 1|SETRANGE big 9 x|GETRANGE big 5 9|BITCOUNT big|BITPOS zeros 1|BITOP XOR d big big
 BITFIELD big INCRBY u8 0 1|LCS text text|LCS text text LEN|MEMORY USAGE hash SAMPLES 0|JSON.GET doc $[1]|JSON.GET doc $..none|JSON.GET doc|JSON.NUMINCRBY doc $[1] 1
 TIME|PUBLISH c m|NOTHING"""
 ORDINARY = {

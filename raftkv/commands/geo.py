@@ -185,12 +185,12 @@ class _Search:
             return lambda place: shape.distance_to(place, EXACT) if shape.holds(place) else None
         return lambda place: 0.0 if shape.holds(place) else None
 
-    def run(self, zset: ZSet) -> list[_Found]:
+    def run(self, ctx: Context, zset: ZSet) -> list[_Found]:
         """Who is there, in the order that was asked for, or that of the cells."""
         assert self.place is not None
         assert self.area is not None
         shape = Shape(self.place, *self.area, self.circle)
-        found = _inside(zset, shape.cells(QUICK if self.target is None else EXACT), self._measure(shape))
+        found = _inside(ctx, zset, shape.cells(QUICK if self.target is None else EXACT), self._measure(shape))
         if self.any:
             found = islice(found, self.count)
         members = list(found)
@@ -199,10 +199,13 @@ class _Search:
         return members[: self.count or None]
 
 
-def _inside(zset: ZSet, cells: Iterable[Cell], measure: Measure) -> Iterator[_Found]:
+def _inside(ctx: Context, zset: ZSet, cells: Iterable[Cell], measure: Measure) -> Iterator[_Found]:
     for cell in cells:
         low, high = cell.scores
-        for member, score in zset.slice(*zset.span_of_scores(ScoreRange(low, high, high_open=True))):
+        members = zset.slice(*zset.span_of_scores(ScoreRange(low, high, high_open=True)))
+        ctx.examined += len(members) // 64  # with ANY, most of them are only copied
+        for member, score in members:
+            ctx.examined += 1
             place = geohash.place_of(score)
             distance = measure(place)
             if distance is not None:
@@ -214,10 +217,10 @@ def _answer(ctx: Context, search: _Search, zset: ZSet | None) -> Reply:
     if search.any and not search.count:
         raise CommandError("the ANY argument requires COUNT argument")
     if search.target is None:
-        found = [] if zset is None else search.run(zset)
+        found = [] if zset is None else search.run(ctx, zset)
         return [_described(one, search) for one in found] if search.told else [one.member for one in found]
     unit = search.area[0] if search.area else 1.0
-    found = [] if zset is None else search.run(zset)
+    found = [] if zset is None else search.run(ctx, zset)
     scores = ((one.member, one.distance / unit if search.stores_distance else one.score) for one in found)
     ctx.db.store(search.target, ZSet(scores))
     return len(found)

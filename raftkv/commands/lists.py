@@ -422,6 +422,7 @@ def lrem(ctx: Context, argv: Argv) -> Reply:
     length = len(items)
     wanted = min(abs(count), length) if count else length
     offsets = list(islice(_matches(items if count >= 0 else reversed(items), argv[3]), wanted))
+    ctx.examined = offsets[0] if len(offsets) == wanted == 1 else length
     if not offsets:
         return 0
     _delete_at(items, offsets if count >= 0 else [length - 1 - offset for offset in reversed(offsets)])
@@ -465,6 +466,7 @@ def linsert(ctx: Context, argv: Argv) -> Reply:
     if items is None:
         return 0
     at = next(_matches(items, argv[3]), None)
+    ctx.examined = len(items) if at is None else at
     if at is None:
         return -1
     items.insert(at if where == b"BEFORE" else at + 1, argv[4])

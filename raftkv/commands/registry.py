@@ -87,6 +87,8 @@ class Context:
     native_locks: bool = False
     """EVALSHA knows only the built-in functions of version 1 (:mod:`raftkv.commands.lock_scripts`)."""
     monitor: Monitor | None = None
+    examined: int = 0
+    """Elements that a command went over, where its reply does not show them. A script is charged for them."""
 
     @property
     def db(self) -> Database:

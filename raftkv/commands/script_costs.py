@@ -28,6 +28,8 @@ class Run:
     reply: Reply
     size_before: int
     """The :func:`size_of` its first argument, taken as a key."""
+    examined: int
+    """What it reported in :attr:`Context.examined`."""
 
 
 Cost = Callable[[Run], int]
@@ -78,7 +80,7 @@ def _resized(steps: int, per_unit: float) -> Cost:
 
 
 def _whole_database(run: Run) -> int:
-    return SLOTS * 6 + run.db.size * 120
+    return SLOTS * 6 + run.db.size * 160
 
 
 def _scan(run: Run) -> int:
@@ -106,10 +108,7 @@ def _difference(run: Run) -> int:
 
 
 def _list_edit(run: Run) -> int:
-    """LREM and LINSERT stop at the match that they look for. Where that was is not known afterwards."""
-    wanted = abs(_number(run.argv, 2)) if run.argv[0].upper() == b"LREM" else run.size_before + 1
-    stopped_early = wanted > 0 and run.reply == wanted
-    return 200 + (min(run.size_before, 2000) if stopped_early else run.size_before) * 4
+    return 200 + run.examined * 4
 
 
 def _memory_usage(run: Run) -> int:
@@ -163,9 +162,8 @@ def _stored(run: Run) -> int:
 
 
 def _geo_search(run: Run) -> int:
-    """The members that were examined are not known. They are taken to be a few times those that were found."""
     found = run.reply if isinstance(run.reply, int) else _items(run.reply)
-    return 30_000 + found * 1000
+    return 30_000 + found * 300 + run.examined * (3000 if isinstance(run.reply, int) else 600)
 
 
 def _copy(run: Run) -> int:

@@ -140,6 +140,7 @@ class ScriptRuns:
     def _call_and_charge(self, function: Callable[[Context, Argv], Reply], argv: Argv, cost: Cost) -> Reply:
         ctx = self._ctx
         size_before = size_of(ctx.db, argv[1]) if len(argv) > 1 else 0
+        ctx.examined = 0
         if cost is DEFAULT_COST:
             with metered() as works:
                 reply = _reply_of(function, ctx, argv)
@@ -147,7 +148,7 @@ class ScriptRuns:
         else:
             reply, steps = _reply_of(function, ctx, argv), 0
         assert isinstance(self.engine, Engine)
-        self.engine.charge(steps + cost(Run(ctx.db, argv, reply, size_before)))
+        self.engine.charge(steps + cost(Run(ctx.db, argv, reply, size_before, ctx.examined)))
         return reply
 
     def _next_time_us(self) -> int:

@@ -3,7 +3,8 @@
 =============  ================================================================================================
 ``CONCAT``     is charged by length, and memory is checked first: forty doublings fit between two hook calls.
 ``LT``, ``LE`` are charged by length once the script holds a long string.
-``SETTABLE``   reports a key that is an object, whose address would decide the table's order.
+``SETTABLE``   reports a key that is an object, whose address would decide the table's order, and the
+               assignment of a literal ``nil``, which leaves a hole that ``next`` has to pass over.
 ``TAILCALL``   of a library function becomes a plain call, so that errors name the calling line. Redis' library is
                written in C, which keeps the caller's frame; ours is not. Other tail calls stay.
 ``SETGLOBAL``  is redirected to a name that does not exist, so that it always fails.
@@ -125,7 +126,11 @@ class _Function:
         (count,) = _INT.unpack_from(dump, at)
         start = at = at + 4
         self._kinds: list[int] = []
+        self._nil: int | None = None
+        """The operand that names the constant ``nil``."""
         for _ in range(count):
+            if dump[at] == 0:
+                self._nil = _CONSTANT + len(self._kinds)
             if dump[at] == 4:
                 (size,) = _SIZE.unpack_from(dump, at + 1)
                 self._kinds.append(_SHORT_STRING if size <= _SHORT_BYTES else _OTHER)
@@ -202,6 +207,10 @@ class _Function:
             *_if_set(free, [_abc(_MOVE, free + 1, table), _abc(_MOVE, free + 2, key), _abc(_CALL, free, 3, 1)]),
         ]
 
+    def _removal_guard(self, table: int) -> list[int]:
+        free = self._registers
+        return [self._global(free, b"(removal)"), _abc(_MOVE, free + 1, table), _abc(_CALL, free, 2, 1)]
+
     def _tail_call_guard(self, pc: int) -> tuple[int, list[int]]:
         """The guard and its place. Nothing may come between a call with open results and the call that takes them."""
         code, free, start = self._code, self._registers, pc
@@ -217,7 +226,9 @@ class _Function:
             operands = [one for one in range(b, c + 1) if known.get(one) != _SHORT_STRING]
             return self._concat_guard(operands) if operands else []
         if op == _SETTABLE:
-            return [] if b >= _CONSTANT or b in known else self._key_guard(a, b)
+            if b >= _CONSTANT:
+                return []
+            return ([] if b in known else self._key_guard(a, b)) + (self._removal_guard(a) if c == self._nil else [])
         return [] if self._kind(b, known) or self._kind(c, known) else self._compare_guard(b, c)
 
     # ------------------------------------------------------------ which operands need no guard

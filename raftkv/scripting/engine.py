@@ -55,7 +55,19 @@ class Limits(NamedTuple):
 
 
 LIMITS: Final = Limits()
-_FILES: Final = ("base", "patterns", "standard", "json", "bit", "struct", "msgpack", "redis", "run")
+_FILES: Final = (
+    "sampling",
+    "holes",
+    "base",
+    "patterns",
+    "standard",
+    "json",
+    "bit",
+    "struct",
+    "msgpack",
+    "redis",
+    "run",
+)
 _COMPILED_MAX: Final = 1000
 _STACK_WORDS_MAX: Final = 200
 """More keys and arguments are passed as tables."""

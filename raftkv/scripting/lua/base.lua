@@ -71,6 +71,7 @@ local function sorted_keys(table, current)
     end
   end
   for key in next, table do add(key) end
+  if with_holes and with_holes[table] then core.charge_next(table) end
   if current ~= nil and current == current and rawget(table, current) == nil then add(current) end
   spend((#numbers + #strings + #others) * 100)
   sort(numbers)
@@ -98,18 +99,26 @@ local function sorted_next(table, key)
   return nil
 end
 
+local with_holes -- the tables that holes.lua tracks, if there are any
+
+function core.set_tables_with_holes(tables) with_holes = tables end
+
 -- The order of a read-only table would depend on earlier runs, which set KEYS and ARGV.
 local function safe_next(table, key)
   if sorted[table] or real[table] then return sorted_next(real[table] or table, key) end
+  if with_holes and with_holes[table] then return core.charge_next(table, key, next(table, key)) end
   return next(table, key)
 end
 
 -- The fastest iterator that is safe as long as no script code runs during the loop.
-function core.iterator(table) return (sorted[table] or real[table]) and safe_next or next end
+function core.iterator(table)
+  return (sorted[table] or real[table] or with_holes and with_holes[table]) and safe_next or next
+end
 
 function G.next(...)
   local table, key = ...
   if sorted[table] or real[table] then return sorted_next(real[table] or table, key) end
+  if with_holes and with_holes[table] then return core.charge_next(table, key, next(table, key)) end
   return next(...)
 end
 
@@ -140,8 +149,9 @@ function G.rawget(...)
 end
 
 function G.rawset(...)
-  local table, key = ...
+  local table, key, value = ...
   if real[table] and select("#", ...) > 2 then core.refuse_write() end
+  if value == nil then core.note_removal(table) end
   if KEY_GUARDS[type(key)] then note_object_key(table, key) end
   return rawset(...)
 end
@@ -196,7 +206,7 @@ local function check_caught(message)
   if stopped() then halt() end
   if message == "not enough memory" and not handled then halt("host") end
   handled = false
-  spend(150)
+  spend(400)
 end
 
 local UNPACK_MAX = 7900

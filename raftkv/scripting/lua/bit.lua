@@ -48,6 +48,9 @@ for name, both in pairs({ band = false, bor = 1, bxor = 2 }) do
   end
 end
 
+local SHIFTS = {} -- the distances that need no conversion
+for by = 0, 31 do SHIFTS[by] = by end
+
 for name, shift in pairs({
   lshift = function(value, by) return value * 2 ^ by end,
   rshift = shifted_right,
@@ -58,7 +61,7 @@ for name, shift in pairs({
   Bit[name] = function(...)
     local value, by = ...
     value = word(value) or bad_type(1, name, "number", ...)
-    value = shift(value, (word(by) or bad_type(2, name, "number", ...)) % 32) % WORD
+    value = shift(value, SHIFTS[by] or (word(by) or bad_type(2, name, "number", ...)) % 32) % WORD
     return value >= SIGN and value - WORD or value
   end
 end

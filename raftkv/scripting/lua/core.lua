@@ -15,6 +15,7 @@ local core = { host = host, REPLY_BYTES = PRIVATE_KIB * 1024 }
 -- ------------------------------------------------------------ limits
 -- A step is one instruction. Work done in C or in the host is charged at about one step per 10 ns.
 local INTERVAL = 1000 -- instructions between two calls of the hook
+local SAMPLE_TICKS = 64 -- calls of the hook between two windows of sampling.lua
 local LONG = 1024 -- bytes from which a string is charged for by its length
 local SHARED_DEPTH = 5000 -- a stack overflow would change the depth limit of the shared state for later scripts
 local STEPS_PER_KIB = 400 -- to allocate and free small objects
@@ -24,6 +25,7 @@ local STOP = {}
 local environment = { ["(type)"] = type, ["(zero)"] = 0, ["(compare)"] = false }
 
 local spent, stop = 0, nil -- `stop` is why the script must end: "steps", "memory", "restart" or "host"
+local ticks -- calls of the hook until the next window
 local threshold -- KiB in use at which `collect` is called
 local base, live, charged = 0, 0, 0 -- KiB in use before the run and after the last collection; bytes charged since
 local exact -- whether the memory in use is the same on every replica
@@ -45,6 +47,7 @@ local function collect(more, garbage)
   local used = collectgarbage("count") - base
   local small = used - live - charged / 1024
   collectgarbage("collect")
+  core.after_collection()
   live, charged = collectgarbage("count") - base, 0
   if live + more > PRIVATE_KIB then halt("memory") end
   local room = math.max(math.min(live, PRIVATE_KIB - live), 2 * SHARED_KIB)
@@ -62,7 +65,14 @@ local function tick()
   if spent > BUDGET then halt("steps") end
   if collectgarbage("count") > threshold then collect(0, 0) end
   if too_deep(SHARED_DEPTH, "") then halt("restart") end
+  ticks = ticks - 1
+  if ticks == 0 then
+    ticks = SAMPLE_TICKS
+    core.open_window(SAMPLE_TICKS * INTERVAL, spent)
+  end
 end
+
+function core.resume_counting() sethook(tick, "", INTERVAL) end
 
 local function compare(left, right)
   if type(left) == "string" and type(right) == "string" then spend((#left < #right and #left or #right) / 128) end
@@ -127,7 +137,7 @@ function core.arm(bytes)
   end
   -- Collect early, while the memory is still in the processor's cache.
   if collectgarbage("count") > base + 4096 then core.settle() end
-  spent, stop, exact = 0, nil, true
+  spent, stop, exact, ticks = 0, nil, true, SAMPLE_TICKS
   environment["(compare)"] = bytes > LONG and compare
   sethook(tick, "", INTERVAL)
 end

@@ -261,7 +261,8 @@ local function plan_of(pattern)
   return plan
 end
 
--- Whether C may match the pattern against `size` bytes. If so, its worst case has been charged.
+-- Whether C may match the pattern against `size` bytes. If so, its worst case has been charged at a
+-- discount. The second result is what to add if there is no match, which is when the worst case tends to occur.
 local function fits_c(plan, size)
   if #plan.pattern <= PATTERN_MAX then
     local degree = plan.anchored and plan.choices or plan.choices + 1
@@ -271,12 +272,17 @@ local function fits_c(plan, size)
     if worst <= CHEAP or worst <= allowance then
       if worst > CHEAP then allowance = allowance - worst end
       spend(worst / 3)
-      return true
+      return true, degree > 1 and not plan.anchored and worst > 200 and worst * 0.4
     end
   end
   if plan.head then return false end
   parse(plan)
   return fits_c(plan, size)
+end
+
+local function charged_on_failure(steps, first, ...)
+  if not first then spend(steps) end
+  return first, ...
 end
 
 local function is_linear(plan, size)
@@ -286,7 +292,7 @@ end
 
 local function charged(plan, text, at, first, last, ...)
   local distance = (last or plan.anchored and at or #text) - at + 2
-  spend(distance * (plan.literal and 0.25 or 1 + #plan.pattern / 16))
+  spend(distance * (plan.literal and 0.25 or 1.5 + #plan.pattern / 16))
   if not first then return nil end
   if ... then copy(last - first + 1) end
   return first, last, ...
@@ -323,10 +329,25 @@ end
 local String = {}
 core.String = String
 
+-- The share of 64 bytes of a text, from `at` on, at which C has to compare the needle.
+local function near_matches(text, needle, at)
+  local first = sub(needle, 1, 1)
+  local class = first == "\0" and "%z" or find(first, "%w") and first or "%" .. first
+  local _, count = gsub(sub(text, at, at + 63), class, "")
+  return count / 64
+end
+
 local function find_plain(text, needle, at)
   spend(((#text - at) / 65536 + 2) * #needle) -- a long needle can nearly match at every position
   local first, last = find(text, needle, at, true)
-  spend(((last or #text) - at + 1) / (#needle == 1 and 64 or 8))
+  local distance = (last or #text) - at + 1
+  if #needle == 1 then
+    spend(distance / 64)
+  elseif distance < 4096 then
+    spend(distance / 2)
+  else
+    spend(distance * (1 / 8 + near_matches(text, needle, at + distance / 2) * (0.6 + #needle / 256)))
+  end
   if not first then return nil end
   return first, last
 end
@@ -337,7 +358,9 @@ function String.find(...)
   local _, _, _, plain = ...
   if plain or not find(pattern, SPECIALS) then return find_plain(text, pattern, at) end
   local plan = plan_of(pattern)
-  if fits_c(plan, #text - at + 1) then return find(text, pattern, at) end
+  local fits, steps = fits_c(plan, #text - at + 1)
+  if steps then return charged_on_failure(steps, find(text, pattern, at)) end
+  if fits then return find(text, pattern, at) end
   return scan(plan, text, at)
 end
 
@@ -345,7 +368,9 @@ function String.match(...)
   local text, pattern, at = arguments(...)
   if not text then return match(...) end
   local plan = plan_of(pattern)
-  if fits_c(plan, #text - at + 1) then return match(text, pattern, at) end
+  local fits, steps = fits_c(plan, #text - at + 1)
+  if steps then return charged_on_failure(steps, match(text, pattern, at)) end
+  if fits then return match(text, pattern, at) end
   return matched(text, scan(plan, text, at))
 end
 

@@ -3,6 +3,7 @@
 local core = ...
 local G, real, spend, copy, build = core.G, core.real, core.spend, core.copy, core.build
 local bad_type, bad_argument, to_string, to_int = core.bad_type, core.bad_argument, core.to_string, core.to_int
+local note_removal = core.note_removal
 
 local type, select, rawget, next = type, select, rawget, next
 local byte, format, rep, sub = string.byte, string.format, string.rep, string.sub
@@ -74,7 +75,7 @@ function Table.concat(...)
         bytes = bytes + #value + each
       elseif value then
         bytes = bytes + 24 + each
-        spend(10)
+        spend(30)
       else
         break
       end
@@ -100,6 +101,7 @@ function Table.remove(...)
     at = to_int(at)
     if at and at > 0 and at < #list then spend((#list - at) * 1.5) end
   end
+  note_removal(list)
   return remove(...)
 end
 
