@@ -172,7 +172,7 @@ def test_with_a_voter_down_one_command_aborts_the_entry(buggy, tmp_path):
         assert "raftkv_raft_apply_paused 1" in db.execute_command("RAFT.METRICS").decode()
         backup = tmp_path / "backup"
         wait_until(lambda: can_save(cluster, leader), "a snapshot of the rebuilt state")
-        assert FORKS.run("backup", str(backup), "--stale", "-p", str(cluster.ports[leader])).returncode == 0
+        assert FORKS.run("backup", "-o", str(backup), "--stale", "-p", str(cluster.ports[leader])).returncode == 0
         assert load_point(str(backup)).databases[0].get(b"before") == b"acknowledged"
 
         with pytest.raises(redis.ResponseError, match="does not lead"):
