@@ -13,12 +13,12 @@ Layout, little-endian: ``"RKVAPPLY" | u64 format``, then ten 64-bit fields in th
 from __future__ import annotations
 
 import mmap
-import os
 from collections.abc import Callable
 from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple, Self
 
+from persistence.directory import write_file
 from persistence.files import OsFiles
 
 FILE_NAME: Final = "apply-progress"
@@ -57,12 +57,11 @@ class ApplyProgress:
     @classmethod
     def open(cls, directory: str) -> Self:
         """Map the file in ``directory``. One that is missing or unreadable starts empty. Raises OSError."""
-        with os.fdopen(os.open(Path(directory) / FILE_NAME, os.O_RDWR | os.O_CREAT, 0o600), "r+b", 0) as file:
-            found = file.read(len(EMPTY))
-            if len(found) < len(EMPTY) or not found.startswith(_HEADER):
-                os.pwrite(file.fileno(), EMPTY, 0)
-                os.fsync(file.fileno())
-                OsFiles().fsync_dir(directory)
+        path = Path(directory) / FILE_NAME
+        found = path.read_bytes() if path.exists() else b""
+        if len(found) != len(EMPTY) or not found.startswith(_HEADER):
+            write_file(directory, FILE_NAME, EMPTY, OsFiles())
+        with path.open("r+b") as file:
             mapped = mmap.mmap(file.fileno(), len(EMPTY))
         return cls(mapped, mapped.flush)
 

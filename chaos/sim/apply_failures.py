@@ -39,6 +39,7 @@ def buggy_command() -> Iterator[None]:
 
     def run(context: Context, argv: Argv) -> Reply:
         member, (_, key, when, how, limit, *victims) = Member.running, argv
+        assert member is not None
         attempts[member.id, key] += 1
         fails = member.id.encode() in victims and (not int(limit) or attempts[member.id, key] <= int(limit))
         for moment, suffix in zip(WHEN, (b":1", b":2", None), strict=True):
@@ -48,8 +49,11 @@ def buggy_command() -> Iterator[None]:
                 context.db.set(key + suffix, b"1")
         return 1
 
-    with mock.patch.dict(TABLE, {NAME: replace(TABLE[b"APPEND"], name=NAME.decode(), function=run, arity=-5)}):
-        yield
+    try:
+        with mock.patch.dict(TABLE, {NAME: replace(TABLE[b"APPEND"], name=NAME.decode(), function=run, arity=-5)}):
+            yield
+    finally:
+        Member.running = None  # or it would keep the whole run in memory
 
 
 def _failure(member: Member, how: str) -> BaseException:

@@ -95,7 +95,7 @@ class SimReplica(Replica):
 class Member:
     """One node over all its lives."""
 
-    running: ClassVar[Member]
+    running: ClassVar[Member | None] = None
     """The node whose code is being run."""
     registers = True
     """Whether it has a disk of its own and says which, and where it is."""

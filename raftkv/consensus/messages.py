@@ -296,7 +296,7 @@ _FIXED: Final[dict[int, tuple[Callable[..., Message], struct.Struct, tuple[str, 
     26: (DigestReport, struct.Struct("!QQQQ?"), ("term", "round", "index", "digest", "copied")),
     27: (
         ApplyStatus,
-        struct.Struct("!Q??QIii?"),
+        struct.Struct("!Q??QQqq?"),
         ("applied", "paused", "valid", "failed_entry", "aborts", "group", "command", "applied_before"),
     ),
 }

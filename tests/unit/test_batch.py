@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.errors import InvariantError
+from raftkv.errors import ApplyFailedError, InvariantError
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
@@ -177,8 +177,10 @@ def test_damage_is_named(entry, text):
     ],
 )
 def test_bytes_that_are_not_the_commands_declared_are_refused(body, commands):
-    with pytest.raises(InvariantError, match="log entry"):
+    with pytest.raises(ApplyFailedError) as failure:
         StateMachine().apply(1, raw_group(PLAIN, body, commands))
+    assert isinstance(failure.value.__cause__, InvariantError)
+    assert "log entry" in str(failure.value.__cause__)
 
 
 # ------------------------------------------------------------------ commands

@@ -15,7 +15,6 @@ from aiohttp.test_utils import TestClient, TestServer
 from raftkv.clock import SystemClock
 from raftkv.config import ConfigError, Secret, Settings
 from raftkv.errors import NoLeaderError
-from raftkv.machine.alarms import Alarms
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import ReplicationStatus
 from raftkv.server import http
@@ -26,7 +25,6 @@ from raftkv.server.http import server as server_module
 from raftkv.server.memory import Budget
 from raftkv.server.telemetry.counters import Metrics
 from raftkv.server.telemetry.progress import Progress
-from raftkv.store.keyspace import Keyspace
 from tests.ports import free_ports
 
 LEADING = ReplicationStatus(
@@ -64,10 +62,11 @@ def node():
     recovery.end()
     return SimpleNamespace(
         settings=Settings(requirepass=Secret("hunter2"), peer_secret=Secret("swordfish")),
-        clock=clock, replicator=ScriptedReplicator(), machine=SimpleNamespace(keyspace=Keyspace(), alarms=Alarms(), memory=StateMachine().memory),
+        clock=clock, replicator=ScriptedReplicator(), machine=StateMachine(),
         memory=Budget(Settings(), StateMachine(), dict, 1 << 30, Random(1)),
         clients=ClientRegistry(), metrics=Metrics(), disk=DiskState(), started=clock.monotonic(),
         recovery=recovery, archiver=None, eventual=None,
+        integrity=SimpleNamespace(verified_age_s=1.0, digest_cpu_s=0.5, unresolved="", repairing=False, bad_values=[]),
         tls=SimpleNamespace(expiry={}, trouble="", refusals={}),
     )  # fmt: skip
 

@@ -70,7 +70,9 @@ class Node(RuleBasedStateMachine):
         self.engine_peers = core.peers  # the engine begins with them
         self.told.clear()
         self.membership.on_change = self.told.append
-        self.journal.on_control_entry = self.membership.appended
+        self.journal.on_control_entry = lambda index, payload: (
+            payload[0] == CONFIGURATION and self.membership.appended(index, payload)
+        )
         self.journal.on_truncated = self.membership.truncated
         self.fake.commit(max(covered, 1))
 

@@ -33,6 +33,8 @@ u64 = st.integers(0, 2**64 - 1)
 payloads = st.binary(max_size=60)
 seals = st.binary(min_size=messages.SEAL_BYTES, max_size=messages.SEAL_BYTES)
 BY_FIELD = {"int": u64, "bool": st.booleans(), "bytes": payloads}
+i64 = st.integers(-(2**63), 2**63 - 1)
+BY_NAME = {"seal": seals, "group": i64, "command": i64}
 
 
 @st.composite
@@ -57,7 +59,7 @@ def strategy_of(kind):
         return appends()
     if kind is SnapshotChunk:
         return chunks()
-    fields = {name: seals if name == "seal" else BY_FIELD[text] for name, text in kind.__annotations__.items()}
+    fields = {name: BY_NAME.get(name, BY_FIELD[text]) for name, text in kind.__annotations__.items()}
     return st.builds(kind, **fields)
 
 

@@ -160,6 +160,14 @@ def token_late(trio, patch):
     trio.run("advance n2 5030")
 
 
+def read_paused(trio, patch):
+    patch.setattr(isolation_module, "PATIENCE_S", 60.0)
+    trio.member("n2").replica.state_repair.start(["a member that never answers"], 1, "a test says so")
+    patch.setattr(trio.member("n2").replica.state_repair, "tick", lambda: None)
+    trio.read("n2", Consistency("local", 0))
+    trio.run("advance n2 5030")
+
+
 def syncs_full(trio, patch):
     patch.setattr(syncing_module, "WAITING_MAX", 0)
     trio.member().propose(encode_group(Group(PLAIN, 0, 1, resp(b"SET", b"x", b"1"))), lambda *_: None)

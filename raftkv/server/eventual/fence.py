@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from persistence.directory import write_file
 from persistence.files import OsFiles
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
@@ -30,11 +31,11 @@ class WriteFence:
     """Decides whether this node may take writes to eventual databases."""
 
     def __init__(self, directory: str, raft: RaftNode, monotonic: Callable[[], float], log: Logger) -> None:
-        self._file = Path(directory, FILE)
+        self._path = Path(directory, FILE)
         self._raft = raft
         self._monotonic = monotonic
         self._log = log
-        self._fenced = self._file.exists()
+        self._fenced = self._path.exists()
         self._removal_until = monotonic() + PARTS_S if self._fenced else 0.0
         """Until then an announced removal may still be committed."""
         self._confirm_at = 0.0
@@ -88,10 +89,9 @@ class WriteFence:
         self._fenced = True
         self._log.info("this node is to leave: it takes no more writes to eventual databases")
         try:
-            self._file.touch()
-            OsFiles().fsync_dir(str(self._file.parent))
+            write_file(str(self._path.parent), FILE, b"", OsFiles())
         except OSError as error:
-            self._log.error("the write fence will not survive a restart", file=str(self._file), reason=str(error))
+            self._log.error("the write fence will not survive a restart", file=str(self._path), reason=str(error))
 
     def _confirmed(self, removal_until: float, _index: int, error: RaftKVError | None) -> None:
         """Everything that was committed when the barrier began has been applied here."""
@@ -99,4 +99,4 @@ class WriteFence:
         if self._fenced and error is None and not announced_again and self._raft.status().is_member:
             self._fenced = False
             self._log.info("this node is still a member: it takes writes to eventual databases again")
-            self._file.unlink(missing_ok=True)
+            self._path.unlink(missing_ok=True)  # not synced: if it comes back, the node only asks again
