@@ -268,12 +268,19 @@ class TestLimits:
             assert wire.do("SET", "large", b"x" * MIB) == OK
         term = guarded.status(guarded.leader())["term"]
         with _login(port) as wire:
+            address = "{}:{}".format(*wire.socket.getsockname())
             with contextlib.suppress(ConnectionError):
                 wire.send(resp("SET", "other", 1) + resp("GET", "large") * 1500)
                 wire.half_close()
             rest = wire.rest()
             assert len(rest) < 64 * MIB
-            assert b"-UNKNOWN the commands were applied" in rest
+        # The follower answers from its own log if it applies the entry first, and then its own output limit holds.
+        if b"-UNKNOWN the commands were applied" not in rest:
+            assert rest == b""
+            log = guarded.members[guarded.ports.index(port)].log
+            guarded.wait_until(lambda: f"client={address} " in log.read_text(), "a disconnect for the output limit")
+        with _login(port) as wire:
+            assert wire.do("GET", "other")[1] == b"1"
         assert guarded.status(guarded.leader())["term"] == term, "the leader changed"
         for pid in guarded.pids:
             assert _peak_bytes(pid) < 1024 * MIB
