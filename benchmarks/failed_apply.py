@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import redis
 
+from benchmarks.digests import metric
 from benchmarks.expiry import VALUE, pipelines
 from chaos.cluster import Cluster, wait_until
 from raftkv.cli.topology import free_layout
@@ -32,7 +33,8 @@ object.__setattr__(TABLE[b"INCRBYFLOAT"], "function", broken)
 
 def measure(cluster: Cluster, client: Any, key: str, label: str) -> None:
     """Print one row, and wait for the snapshots that follow an abort."""
-    cluster.wait_converged(WITHIN_S)
+    last = cluster.applied(cluster.leader())
+    wait_until(lambda: all(cluster.applied(place) >= last for place in cluster.running), "the followers", WITHIN_S)
     began = time.monotonic()
     reply = client.pipeline(transaction=False).incrbyfloat(key, 1).execute(raise_on_error=False)[0]
     client.set("probe", "v")
@@ -51,7 +53,7 @@ def main() -> None:
     """Fill a cluster and measure."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keys", type=int, default=1_000_000)
-    parser.add_argument("--entries", type=int, default=50_000, help="single writes in the log before the last row")
+    parser.add_argument("--entries", type=int, default=20_000, help="single writes in the log before the last row")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         cluster = Cluster(free_layout(3, Path(name)), request_timeout_ms=60_000)
@@ -62,6 +64,8 @@ def main() -> None:
             client: Any = redis.Redis("127.0.0.1", cluster.ports[cluster.leader()], socket_timeout=WITHIN_S, protocol=2)
             for names in pipelines(options.keys):
                 client.mset(dict.fromkeys(names, VALUE))
+            # Nodes compare their digests once soon after they start, which would compete for the processor.
+            wait_until(lambda: metric(client, "raftkv_digest_cpu_seconds"), "the first digest", WITHIN_S)
             measure(cluster, client, "k", "keys in the log")
             measure(cluster, client, "k", "keys in a snapshot")
             measure(cluster, client, "memory", "keys in a snapshot, MemoryError")
@@ -69,7 +73,7 @@ def main() -> None:
                 client.incr("n")
             measure(cluster, client, "k", f"keys in a snapshot, {options.entries} entries in the log")
         finally:
-            cluster.close()
+            cluster.kill(*cluster.running)
 
 
 if __name__ == "__main__":

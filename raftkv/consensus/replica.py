@@ -342,6 +342,7 @@ class Replica:
         self.stall.tick()
         self.transfer.tick()
         self.apply_recovery.tick()
+        core.changed |= self.apply_recovery.has_more_to_do  # only a full tick takes its next step
         self.verifier.tick()
         self.state_repair.tick()
         self.snapshots.sender.send()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 
 import pytest
@@ -134,7 +135,8 @@ def test_replicas_stay_equal_through_failover_snapshot_and_restart(make_cluster)
     second = cluster.leader()
 
     def is_cut():
-        fill(clients[second], f"b{cluster.applied(second)}:", 1500)
+        prefix = f"b{cluster.applied(second)}:"  # random values, because the log compresses others to almost nothing
+        clients[second].mset({f"{prefix}{n}": os.urandom(1000) for n in range(100)})
         return int(cluster.status(second)["first_index"]) > behind + 10
 
     wait_until(is_cut, "a log that the first leader cannot go on with")

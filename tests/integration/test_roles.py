@@ -48,6 +48,7 @@ LEAST_ROLE = {
         watch xgroup|help xinfo|consumers xinfo|groups xinfo|help xinfo|stream xlen xpending xrange xread xrevrange
         zcard zcount zdiff zinter zintercard zlexcount zmscore zrandmember zrange zrangebylex zrangebyscore zrank
         zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion
+        raft.quarantine|help raft.quarantine|list
         json.arrindex json.arrlen json.debug|help json.debug|memory json.find json.get json.index|help json.index|list
         json.mget json.objkeys json.objlen json.resp json.strlen json.type
     """,
@@ -76,6 +77,7 @@ LEAST_ROLE = {
         psync raft.add raft.alarm|clear raft.as raft.audit raft.backup|begin raft.backup|end raft.backup|read
         raft.promote raft.remove raft.snapshot raft.transfer replconf restore save script|flush slowlog|get slowlog|len
         slowlog|reset swapdb sync
+        raft.abort raft.quarantine|clear raft.repair raft.verify
     """,
 }
 """Who may run a command, and so may all roles below it here."""
