@@ -164,8 +164,10 @@ class ApplyRecovery:
         """Apply a committed abort record. Raises ApplyPausedError if this replica applied the aborted command."""
         entry = AbortRecord.decode(payload).entry
         if not self._machine.confirm_abort(entry):
-            sources = [peer for peer in self._core.others if self.understands(peer)]
-            self._repair.start(sources, index, f"entry {entry} was applied here, but the cluster aborted a part of it")
+            if sources := list(filter(self.understands, self._core.others)):  # or the next tick comes here again
+                self._repair.start(
+                    sources, index, f"entry {entry} was applied here, but the cluster aborted part of it"
+                )
             raise ApplyPausedError
         self._core.count("aborts_applied")
         self.on_event("a command that could not be applied was aborted", entry)
@@ -238,17 +240,19 @@ class ApplyRecovery:
             return
         self._send_status()
         self._hand_over()
-        if not self.paused_at or self.aborts.last_record(self.paused_at) > core.committed:
+        if not self.paused_at:
             return
-        if not self._is_undecided():
+        is_committed = self.aborts.last_record(self.paused_at) <= core.committed
+        if is_committed and not self._is_undecided():
             if self._restore():
                 self._resume()
-        elif not self._repair_if_possible():
-            if core.is_leader and not self._holdouts() and not self._applied_before:
-                self._abort(_ignore)
-            # A valid state can be backed up, and can repair a replica that failed at an earlier entry.
-            if not self._repair.active:
-                self._restore()
+            return
+        may_abort = is_committed and not self._repair_if_possible() and core.is_leader
+        if may_abort and not self._holdouts() and not self._applied_before:
+            self._abort(_ignore)
+        # A valid state can be backed up, and can repair a replica that failed at an earlier entry.
+        if not self._repair.active:
+            self._restore()
 
     def _is_undecided(self) -> bool:
         """Whether this replica reports a failure for which its log has no abort record yet."""

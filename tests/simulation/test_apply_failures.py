@@ -260,3 +260,32 @@ def test_the_final_check_catches_a_replica_that_goes_on_with_half_changed_state(
             pytest.raises(Violation, match="failed apply"),
         ):
             finish(group, send(group))
+
+
+def test_a_rebuild_goes_on_while_the_abort_record_waits_for_a_quorum():
+    with cluster() as group:
+        group.write(3)
+        leader = group.leader()
+        group.end(group.followers()[0])
+        with mock.patch("raftkv.consensus.apply_recovery.RELEASE_SLOTS", 1):  # holds the rebuild back
+            send(group)
+            group.until(paused(leader))
+        group.end(group.followers()[0])
+        recovery = leader.replica.apply_recovery
+        leader.call(recovery.force_abort, recovery.paused_at, lambda _result, _error: None)
+        group.until(lambda: not leader.replica.core.state_invalid, 2.0)
+        assert leader.replica.core.apply_paused
+        assert not recovery.has_more_to_do
+
+
+def test_a_replica_that_needs_a_repair_waits_until_it_has_a_source():
+    with cluster() as group:
+        group.write(3)
+        late = group.followers()[0]
+        with mock.patch.object(late.machine, "confirm_abort", return_value=False):
+            request = send(group)
+            group.until(lambda: late.replica.apply_recovery.aborts.by_entry, step=0.0002)
+            with mock.patch.object(late.replica.apply_recovery, "understands", return_value=False):
+                group.run(0.5)
+            finish(group, request)
+        assert late.replica.core.counters["state_repairs_completed"] == 1
