@@ -96,12 +96,14 @@ class ApplyRecovery:
         """The entry at which this object has paused apply, or 0."""
         self._failure: Promise | None = None
         """What this replica reports about that entry, once retrying is over."""
-        self._suspect, self._died_at = progress.interrupted()
-        """The entry to apply one command at a time, and where a process died while doing so."""
+        self._suspect = 0
+        """The entry that has raised, and is retried one command at a time."""
+        self._interrupted, self._died_at = progress.interrupted()
+        """The entry that the last process died in, and where, if it was applying one command at a time."""
         self._promised = progress.promise
         self._inherited = core.log.last_index
         """The log at the start reached this far."""
-        self._first_tried = (self._suspect, self._promised.entry)
+        self._first_tried = (self._interrupted, self._promised.entry)
         """Entries of that log which an earlier process of this release tried and did not finish."""
         self._applied_before = False
         """Whether the entry of that report may have been acknowledged."""
@@ -126,7 +128,7 @@ class ApplyRecovery:
         """Apply a committed entry and return its result. Raises ApplyPausedError."""
         progress = self._progress
         try:
-            if index in self.aborts.by_entry or index in (self._suspect, self._promised.entry):
+            if index in self.aborts.by_entry or index in (self._suspect, self._interrupted, self._promised.entry):
                 return self._apply_stepwise(index, entry)
             progress.start(index)
             result = self._machine.apply(index, entry)
@@ -144,7 +146,9 @@ class ApplyRecovery:
         if self.aborts.last_record(index) > self._core.committed:
             self._pause(index, "waiting for its abort record to be committed")
             raise ApplyPausedError
-        died_at = self._died_at if index == self._suspect else None
+        died_at = None
+        if index == self._interrupted:
+            died_at, self._died_at = self._died_at, None
         if self._promised[:3] == (index, self._core.log.term_at(index), len(aborted)):
             died_at = Position(*self._promised[3:])
         elif died_at is not None:
@@ -194,7 +198,7 @@ class ApplyRecovery:
         found = next((one for one in wider if one not in aborted), None)
         if found is None:
             raise InvariantError(f"entry {index} fails although {position} is aborted")
-        self._suspect, self._died_at = 0, None
+        self._suspect = 0
         self._failure = Promise(index, self._core.log.term_at(index) or 0, len(aborted), *found)
         self._progress.start(0)
         doubt = self._earlier_apply(index)

@@ -289,3 +289,11 @@ def test_a_replica_that_needs_a_repair_waits_until_it_has_a_source():
                 group.run(0.5)
             finish(group, request)
         assert late.replica.core.counters["state_repairs_completed"] == 1
+
+
+def test_a_kill_is_remembered_while_an_earlier_abort_is_replayed():
+    with cluster() as group, mock.patch("raftkv.consensus.snapshots.Snapshots.request"):
+        group.write(3)
+        finish(group, send(group, key=b"first"))
+        finish(group, send(group, key=b"second", how="kill"))
+        assert group.get(group.leader(), b"second:last") == b"1"
