@@ -53,7 +53,13 @@ def test_a_survivor_alone_names_no_leader_until_one_is_back(make_cluster):
     with cluster.connect(survivor, timeout_s=60) as connection:
         assert connection.ask("CLUSTER", "INFO").startswith(b"cluster_state:fail")
         cluster.start(other)
-        assert connection.ask("SET", "key", "1") == "OK"  # kept until there is one
+
+        def answer():
+            """A node that hears no majority for a second refuses writes. Once it hears one, it keeps them."""
+            reply = connection.call("SET", "key", "1")
+            return None if "hears too few members" in reply else reply
+
+        assert cluster.wait_until(answer, "the other node is heard") == "OK"
         assert connection.ask("CLUSTER", "INFO").startswith(b"cluster_state:ok")
 
 
