@@ -61,7 +61,7 @@ class Documents:
             DocumentClient(world, f"d{number}", self.known) for number in range(world.profile.documents)
         ]
 
-    def judge(self, member: Member) -> None:
+    def check_final_state(self, member: Member) -> None:
         """At the end, a node finds every acknowledged document."""
         for key, known in self.known.items():
             for path in PATHS if known.floor else ():

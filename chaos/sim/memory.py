@@ -92,7 +92,7 @@ class MemoryChecks:
             raise Violation("above maxmemory", f"{member.id} uses {budget.used} of {budget.limit} after entry {index}")
         return results
 
-    def judge(self, leader: Member) -> None:
+    def check_final_state(self, leader: Member) -> None:
         """At the end of the run."""
         database, due_ms = leader.machine.keyspace[0], leader.machine.next_expiry_ms
         if self.kept and due_ms is not None and due_ms < leader.serving.time.wall_ms() - LATE_MS:

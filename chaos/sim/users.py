@@ -54,7 +54,7 @@ class Administrators:
                 text = f"{member.id} has pattern {grants.get(name)} of {name.decode()}; {floor} was acknowledged"
                 raise Violation("lost ACL change", text)
 
-    def judge(self, member: Member, leader: Member) -> None:
+    def check_final_state(self, member: Member, leader: Member) -> None:
         """At the end, a node has every acknowledged change and the leader's users."""
         self.check(member, self.floors())
         if member.machine.users.roster != leader.machine.users.roster:

@@ -236,9 +236,9 @@ class World(Scene):
             for check in self.final_checks:
                 check(leader)
             for member in map(self.members.__getitem__, self.ids):
-                self.documents.judge(member)
-                self.administrators.judge(member, leader)
-            self.memory.judge(leader)
+                self.documents.check_final_state(member)
+                self.administrators.check_final_state(member, leader)
+            self.memory.check_final_state(leader)
 
     def _settled(self) -> bool:
         leader = self.leader()

@@ -78,10 +78,12 @@ def test_a_call_allocates_no_more_than_its_arguments_and_values_explain(checked,
 @pytest.mark.parametrize(
     ("fill", "draw"),
     [
-        (b"SADD key %b", b"SRANDMEMBER key %d"), (b"HSET key %b 1", b"HRANDFIELD key %d"),
-        (b"HSET key f %b", b"HRANDFIELD key %d WITHVALUES"), (b"ZADD key 1 %b", b"ZRANDMEMBER key %d WITHSCORES"),
+        (b"SADD key %b", b"SRANDMEMBER key %d"),
+        (b"HSET key %b 1", b"HRANDFIELD key %d"),
+        (b"HSET key f %b", b"HRANDFIELD key %d WITHVALUES"),
+        (b"ZADD key 1 %b", b"ZRANDMEMBER key %d WITHSCORES"),
     ],
-)  # fmt: skip
+)
 def test_repeated_draws_of_long_words_are_bounded(fill: bytes, draw: bytes) -> None:
     checked = CheckedKeyspace()
     checked.call(0, 1, (fill % (b"w" * LONG)).split())
