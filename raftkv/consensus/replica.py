@@ -414,8 +414,6 @@ class Replica:
             done(None, Cause.STOPPED.error(core.halted))
         elif not core.engine.is_leader:
             done(None, Cause.NOT_LEADER.error())
-        elif core.log.failed is not None:
-            done(None, Cause.LOG_FAILED.error(core.log.failed))
         elif self.transfer.target:
             done(None, Cause.HANDING_OVER.error(self.transfer.target))
         elif len(self._pending) >= PENDING_MAX:
@@ -425,11 +423,15 @@ class Replica:
             while self._pending and self._pending[-1].index >= index:
                 # From an earlier leadership: its entry lost its place here, but another node may still hold it.
                 self._fail(self._pending.pop(), Cause.DISPLACED)
-            core.journal.add(payload, index, core.term)
+            try:
+                core.journal.add(payload, index, core.term)
+            except LogFailedError as error:  # checking first would race with the log's thread
+                done(None, Cause.LOG_FAILED.error(error))
+                return
             deadline = core.monotonic() + core.timing.request_s
             self._pending.append(_Pending(index, core.term, deadline, done))
             core.awaits_disk |= core.alone
-            self.replication.send_all()
+            self._guarded(self.replication.send_all)  # may read older entries from the disk
             self._request_sync()
 
     @property

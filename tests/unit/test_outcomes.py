@@ -12,6 +12,7 @@ from chaos.sim.clients import resp
 from chaos.sim.script import Block, play
 from chaos.sim.verbs import Script
 from chaos.sim.world import pinned
+from persistence.errors import LogFailedError
 from raftkv.consensus import isolation as isolation_module
 from raftkv.consensus import reads as reads_module
 from raftkv.consensus import replica as replica_module
@@ -69,7 +70,14 @@ def not_leader(trio, _patch):
 
 
 def log_failed(trio, patch):
-    patch.setattr(trio.member().log, "failed", OSError("no space"))
+    """At the last moment: the log's thread can fail at any time."""
+    log, append = trio.member().log, trio.member().log.append
+
+    def fail_and_append(*entry):
+        log.failed = LogFailedError("no space")
+        append(*entry)
+
+    patch.setattr(log, "append", fail_and_append)
     trio.write()
 
 
