@@ -152,6 +152,7 @@ def test_a_long_document_is_changed_without_a_copy(node):
 )  # fmt: skip
 def test_memory_is_right_within_a_tenth(value):
     raw = json.dumps(value).encode()
+    Document.of(text.parse(raw))  # the first call may import a codec, which is not part of the documents
     gc.collect()
     tracemalloc.start()
     kept = [Document.of(text.parse(raw)) for _ in range(100_000 // len(raw))]
