@@ -6,7 +6,7 @@ from typing import Any, TypeAlias
 
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.contents import KINDS, TEXT, Content, Home, Text
-from raftkv.eventual.operations import BIRTH, FOREVER, WHOLE_KEY, Anchor, KeyRow, Life, Operation, Part
+from raftkv.eventual.operations import BIRTH, FOREVER, WHOLE_KEY, Anchor, Life, Operation, Part
 from raftkv.eventual.stamps import Stamp, Vector, covers, replica_of
 
 
@@ -131,7 +131,7 @@ class Entry:
             self.wipe(context)
         for part in operation.parts:
             if part.kind == BIRTH:
-                births = self._births()
+                births = self.birth_cell()
                 for change in part.changes:
                     births.apply(change, operation.stamp)
                 self.births = tuple(births.writes)
@@ -140,7 +140,7 @@ class Entry:
         if operation.life is not None:
             self.live(operation.life, operation.stamp)
 
-    def _births(self) -> Cell:
+    def birth_cell(self) -> Cell:
         return Cell(dict.fromkeys(self.births, b""), {})
 
     def join(self, part: Part, stamp: Stamp, context: Vector, content: Content) -> None:
@@ -158,26 +158,6 @@ class Entry:
             self.deadlines.pop(gone, None)
         if life.at_ms:
             self.deadlines[stamp] = (life.at_ms, life.over)
-
-    def merge(self, row: KeyRow, mine: Vector, theirs: Vector, home: Home) -> None:
-        """Join what another node knows of the key."""
-        parts = dict(row.parts)
-        if self.births or BIRTH in parts:
-            births = self._births()
-            births.merge(Cell.of(parts.pop(BIRTH)[0]) if BIRTH in parts else Cell({}, {}), mine, theirs)
-            self.births = tuple(births.writes)
-        for kind in {*parts, *self.contents}:
-            content: Content = self.content(kind, home, row.key)
-            seen = {one.element: Cell.of(one) for one in parts.get(kind, ())}
-            for element in [*content.marks, *(one for one in seen if one not in content.marks)]:
-                cell = content.cell(element)
-                cell.merge(seen.get(element) or Cell({}, {}), mine, theirs)
-                content.put(element, cell)
-        other = {stamp: (at_ms, over) for stamp, at_ms, over in row.deadlines}
-        kept = {stamp: one for stamp, one in self.deadlines.items() if stamp in other or not covers(theirs, stamp)}
-        self.deadlines = kept | {
-            stamp: one for stamp, one in other.items() if stamp not in self.deadlines and not covers(mine, stamp)
-        }
 
     def wipe(self, context: Vector) -> None:
         """All writes are gone that ``context`` covers, and all deadlines."""
@@ -204,13 +184,6 @@ class Entry:
             }
         for kind in [kind for kind, one in self.contents.items() if not one.marks]:
             del self.contents[kind]
-
-    def row(self, database: int, key: bytes) -> KeyRow:
-        """For a state."""
-        parts = [(kind, [cell.row(element) for element, cell in one.cells()]) for kind, one in self.contents.items()]
-        if self.births:
-            parts.append((BIRTH, [self._births().row(b"")]))
-        return KeyRow(database, key, parts, [(stamp, *one) for stamp, one in self.deadlines.items()])
 
 
 Mark: TypeAlias = Stamp | Cell | Entry

@@ -7,7 +7,7 @@ operations, or as the state of whole shards; both come to the same.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
 from typing import Final, cast
@@ -21,6 +21,7 @@ from raftkv.eventual.contents import LIST, TEXT, Elements
 from raftkv.eventual.entries import Entry, Mark
 from raftkv.eventual.operations import BIRTH, KEY_TTLS, CellRow, KeyRow, Operation, Part, Told, database_of, encode
 from raftkv.eventual.quarantine import Quarantined, Report, reraise
+from raftkv.eventual.rows import merge_entry, row_of
 from raftkv.eventual.shards import SHARD_BITS, SHARDS, shard_of
 from raftkv.eventual.stamps import (
     COUNT_BITS,
@@ -28,10 +29,8 @@ from raftkv.eventual.stamps import (
     HybridClock,
     Stamp,
     Vector,
-    contains,
     covers,
     hear,
-    join,
     replica_of,
 )
 from raftkv.eventual.usual import usual_part
@@ -111,7 +110,7 @@ class Store:
             return self._capture(number, view, key, written=written, before=before)
         except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
             self.failed_captures += 1
-            self._quarantine(number, key, error)
+            self.quarantine(number, key, error)
             return None
 
     def _capture(
@@ -155,7 +154,7 @@ class Store:
         for part in operation.parts:
             if part.kind == LIST and elements is not None:
                 self._remember_popped(part, elements, stamp)
-        self._settle(number, view, key, mark, cut=operation.cuts)
+        self.settle(number, view, key, mark, cut=operation.cuts)
         return operation
 
     def _remember_popped(self, part: Part, content: Elements, stamp: Stamp) -> None:
@@ -192,11 +191,11 @@ class Store:
                     view.put(key, None, 0)
                 continue
             try:
-                entry = self._opened(view, key, operation.shard)
+                entry = self.opened(view, key, operation.shard)
                 entry.wipe(context)
-                self._settle(operation.database, view, key, entry, cut=False)
+                self.settle(operation.database, view, key, entry, cut=False)
             except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
-                self._quarantine(operation.database, key, error)
+                self.quarantine(operation.database, key, error)
         for key, held in view.quarantined.items():
             if shard_of(key) == operation.shard:
                 held.note_operation(operation)
@@ -220,13 +219,13 @@ class Store:
             self._defer(view.quarantined[key], operation)
         else:
             try:
-                entry = self._opened(view, key, shard)
+                entry = self.opened(view, key, shard)
                 self._note_popped_again(operation, entry)
                 entry.apply(operation, view.home)
                 self._note_conflicts(operation, entry)
-                self._settle(operation.database, view, key, entry, cut=operation.cuts)
+                self.settle(operation.database, view, key, entry, cut=operation.cuts)
             except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
-                self._defer(self._quarantine(operation.database, key, error), operation)
+                self._defer(self.quarantine(operation.database, key, error), operation)
         seen[replica_of(stamp)] = stamp
         return True
 
@@ -247,13 +246,14 @@ class Store:
         view.size += grown
         return at, found
 
-    def _opened(self, view: View, key: bytes, shard: int) -> Entry:
+    def opened(self, view: View, key: bytes, shard: int) -> Entry:
+        """The entry of a key, which the caller may change and must then pass to :meth:`settle`."""
         mark = view.entries[shard].get(key)
         if isinstance(mark, Entry):
             return mark
         return Entry() if mark is None else Entry.of_string(mark, view.raw(key), view.expiries.get(key, 0))
 
-    def _settle(self, number: int, view: View, key: bytes, entry: Entry, *, cut: bool) -> None:
+    def settle(self, number: int, view: View, key: bytes, entry: Entry, *, cut: bool) -> None:
         """Show what an entry says, and keep of it what has to be remembered. ``cut``: sums were cut off."""
         entry.tidy()
         entries, shown = view.entries[shard_of(key)], entry.shown
@@ -269,7 +269,8 @@ class Store:
             self.graves[number, key] = self._generation
 
     # ------------------------------------------------------------ quarantine
-    def _quarantine(self, number: int, key: bytes, error: Exception) -> Quarantined:
+    def quarantine(self, number: int, key: bytes, error: Exception) -> Quarantined:
+        """Report ``error`` and take the key out of service."""
         self.report(error, number, key)
         view = self.views[number]
         self.withheld[shard_of(key)] += key not in view.quarantined
@@ -282,7 +283,8 @@ class Store:
         self.conflicts.note(Conflict(number, key, b"", "internal error", b"", stamp, stamp))
         return held
 
-    def _release(self, held: Quarantined) -> None:
+    def release(self, held: Quarantined) -> None:
+        """End a quarantine."""
         del self.views[held.database].quarantined[held.key]
         self.withheld -= Counter([shard_of(held.key)])
 
@@ -292,9 +294,11 @@ class Store:
             held.note_operation(operation)
             return
         view = self.views[held.database]
-        self._release(held)
+        self.release(held)
         try:
-            self._merge_row(view, held.tombstones(), {}, {})
+            entry = Entry()
+            merge_entry(entry, held.tombstones(), {}, {}, view.home)
+            self.settle(held.database, view, held.key, entry, cut=entry.counted)
         except Exception as error:  # noqa: BLE001 -- deleting must work whatever else is broken
             self.report(error, held.database, None)
             view.drop(held.key)
@@ -315,10 +319,10 @@ class Store:
         if isinstance(mark, Entry):
             try:
                 fresh = Entry()
-                fresh.merge(mark.row(number, key), {}, {}, view.home)
-                self._settle(number, view, key, fresh, cut=False)
+                merge_entry(fresh, row_of(number, view, key, mark), {}, {}, view.home)
+                self.settle(number, view, key, fresh, cut=False)
             except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
-                self._quarantine(number, key, error)
+                self.quarantine(number, key, error)
 
     # ------------------------------------------------------------ conflicts
     def _note_popped_again(self, operation: Operation, entry: Entry) -> None:
@@ -349,75 +353,26 @@ class Store:
                     self.conflicts.note(Conflict(database, key, b"", "other type", value, one.newest, shown.newest))
 
     # ------------------------------------------------------------ states
-    def rows(self, shard: int, form: Callable[[KeyRow], bytes] = encode) -> list[bytes] | None:
-        """Everything that is known in a shard, each key encoded by ``form``. None if a key of it is quarantined."""
-        found = []
-        for number, view in self.views.items():
-            for key, mark in list(view.entries[shard].items()):
-                try:
-                    found.append(form(_row(number, view, key, mark)))
-                except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
-                    self._quarantine(number, key, error)
-        return None if shard in self.withheld else found
-
     def row(self, number: int, key: bytes) -> KeyRow | None:
         """The writes and sums of a key, by kind; None if it has none."""
         view = self.views[number]
         mark = view.entries[shard_of(key)].get(key)
         if mark is None:
             return None
-        row = _row(number, view, key, mark)
+        row = row_of(number, view, key, mark)
         row.parts = [part for part in row.parts if part[0] != BIRTH]
         return row if row.parts else None
 
-    def merge(self, shard: int, rows: Iterable[KeyRow], theirs: Vector) -> None:
-        """Join another node's :meth:`rows` of a shard, and hear of all that it has heard of there."""
-        mine = self.seen[shard]
-        found = {(row.database, row.key): row for row in rows}
-        for number, view in self.views.items():
-            for key, mark in list(view.entries[shard].items()):
-                if (number, key) not in found and (type(mark) is not bytes or covers(theirs, mark)):
-                    found[number, key] = KeyRow(number, key, [])
-            for key in view.quarantined:
-                if shard_of(key) == shard:
-                    found.setdefault((number, key), KeyRow(number, key, []))
-        for (number, key), row in found.items():
-            view = self.open(number)
-            held = view.quarantined.get(key)
-            if held is not None and not contains(theirs, held.vector):
-                held.note_row(row, theirs)
-                continue
-            try:
-                # The peer has every operation on a quarantined key, so its row replaces what was dropped here.
-                self._merge_row(view, row, mine if held is None else {}, theirs)
-                if held is not None:
-                    self._release(held)
-            except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
-                self._quarantine(number, key, error).note_row(row, theirs)
-        join(mine, theirs.values())
-        for stamp in theirs.values():
-            self.clock.meet(stamp)
-
-    def _merge_row(self, view: View, row: KeyRow, mine: Vector, theirs: Vector) -> None:
-        number, key = row.database, row.key
-        shard = shard_of(key)
-        known = view.entries[shard].get(key)
-        if type(known) is bytes and row == _row(number, view, key, known):
-            return
-        if known is None and (alone := row.plain) is not None:
-            stamp, value = alone
-            if not covers(mine, stamp):
-                view.entries[shard][key] = stamp
-                view.put(key, value, 0)
-            return
-        entry = self._opened(view, key, shard)
-        entry.merge(row, mine, theirs, view.home)
-        self._settle(number, view, key, entry, cut=entry.counted)
-
     def digest(self, shard: int) -> bytes | None:
         """The same wherever the same operations were received. None if a key of the shard is quarantined."""
-        rows = self.rows(shard, _canonical)
-        if rows is None:
+        rows = []
+        for number, view in self.views.items():
+            for key, mark in list(view.entries[shard].items()):
+                try:
+                    rows.append(_canonical(row_of(number, view, key, mark)))
+                except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+                    self.quarantine(number, key, error)
+        if shard in self.withheld:
             return None
         total = 0
         for row in filter(None, rows):
@@ -471,24 +426,14 @@ class Store:
             shard = shard_of(key)
             if not isinstance(view.entries[shard].get(key), bytes | None):
                 try:
-                    entry = self._opened(view, key, shard)
+                    entry = self.opened(view, key, shard)
                     if entry.orphaned and (told := self._capture(number, view, key, written=False, before=None)):
                         found.append(told)
                     entry.bury()
-                    self._settle(number, view, key, entry, cut=False)
+                    self.settle(number, view, key, entry, cut=False)
                 except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
-                    self._quarantine(number, key, error)
+                    self.quarantine(number, key, error)
         return found
-
-
-def _row(number: int, view: View, key: bytes, mark: Mark) -> KeyRow:
-    if isinstance(mark, Entry):
-        return mark.row(number, key)
-    if isinstance(mark, Cell):
-        return KeyRow(number, key, [(TEXT, [mark.row(b"")])])
-    at_ms = view.expiries.get(key, 0)
-    part = (TEXT, [CellRow(b"", [(mark, view.raw(key))])])
-    return KeyRow(number, key, [part], [(mark, at_ms, [(b"", mark)])] if at_ms else [])
 
 
 def _canonical(row: KeyRow) -> bytes:

@@ -9,7 +9,7 @@ import pytest
 import raftkv.eventual.store
 from chaos.sim.eventual import DATABASE, EventualWorld, Node, command
 from raftkv.errors import InternalError, InvariantError, UnknownOutcomeError
-from raftkv.eventual import contents
+from raftkv.eventual import contents, rows
 from raftkv.eventual.capture import Capture
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.entries import Entry
@@ -216,7 +216,7 @@ def test_a_shard_with_a_quarantined_key_is_withheld_from_a_member_that_needs_it_
     for key in ("k", "{k}a", "elsewhere"):
         one.run("SET", key, "new")
     with monkeypatch.context() as patch:
-        inject(patch, raftkv.eventual.store, "_row", lambda _number, view, key, _mark: key == b"k")
+        inject(patch, raftkv.eventual.store, "row_of", lambda _number, view, key, _mark: key == b"k")
         assert None in one.digests()
     written_ms = world.wall.ms
     world.settle(0.2)
@@ -238,7 +238,7 @@ SITES = (
     (Cell, "apply"),
     (Cell, "merge"),
     (Entry, "tidy"),
-    (Entry, "row"),
+    (rows, "_entry_row"),
     (Entry, "bury"),
     (View, "put"),
     (View, "set"),

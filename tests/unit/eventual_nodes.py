@@ -9,6 +9,7 @@ from chaos.sim.eventual import DATABASE, Wall, plain
 from raftkv.commands.registry import Context
 from raftkv.eventual.operations import decode_operation, decode_row, encode
 from raftkv.eventual.shards import SHARDS
+from raftkv.eventual.states import merge, rows_of
 from raftkv.protocol.encoder import encode_command
 
 __all__ = ["DATABASE", "Node", "Wall", "plain"]
@@ -67,5 +68,5 @@ class Node(sim.Node):
         """States of whole shards, in place of operations."""
         for shard in shards:
             if other.store.seen[shard]:
-                rows = [decode_row(row) for row in other.store.rows(shard)]
-                self.store.merge(shard, rows, dict(other.store.seen[shard]))
+                rows = [decode_row(row) for row in rows_of(other.store, shard)]
+                merge(self.store, shard, rows, dict(other.store.seen[shard]))

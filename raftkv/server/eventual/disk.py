@@ -18,6 +18,7 @@ from raftkv.errors import RaftKVError
 from raftkv.eventual.saved import dump
 from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.stamps import REPLICA_BYTES
+from raftkv.eventual.states import rows_of
 from raftkv.eventual.store import Store
 from raftkv.offline.eventual import LOG, SNAPSHOTS, recover
 from raftkv.server.telemetry import internal_errors, logs
@@ -47,7 +48,7 @@ class Saved:
         """Now and then: a snapshot when the log has grown. When it is there, the log is cut: then True, and it needs a sync."""
         if self.unchecked:
             self.unchecked -= 1
-            self.store.rows(self.unchecked)  # quarantines and reports such a key, which the child process cannot do
+            rows_of(self.store, self.unchecked)  # quarantines and reports such a key, which the child process cannot do
         if self.writer.running:
             written = self.writer.poll()
             if written is False and not self.unchecked:
