@@ -253,6 +253,7 @@ class _Run:
         self.world = EventualWorld(
             f"{profile.name}/{seed}", nodes, max(profile.latency_s, 0.001),
             drain_threshold=(3, 50, 10_000)[seed % 3], drain_delay_s=0.01,
+            grace_s=0.3, retained_bytes=(64 << 20, 2000)[seed % 2],
         )  # fmt: skip
         self.dice = Random(f"{profile.name}/{seed}/faults")  # noqa: S311 -- seeded on purpose
         for member in self.world.members.values():

@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.contents import KINDS, TEXT, Content, Home, Text
 from raftkv.eventual.operations import BIRTH, FOREVER, WHOLE_KEY, Anchor, Life, Operation, Part
-from raftkv.eventual.stamps import Stamp, Vector, covers, replica_of
+from raftkv.eventual.stamps import Stamp, Vector, covers, ms_of, replica_of
 
 
 class Entry:
@@ -166,13 +166,17 @@ class Entry:
             _wipe(content, context)
         self.deadlines = {stamp: one for stamp, one in self.deadlines.items() if not covers(context, stamp)}
 
-    def bury(self) -> None:
-        """Forget sums that were cut off altogether."""
+    def bury(self, horizon_ms: int) -> bool:
+        """Forget sums that were cut off altogether, unless they began by ``horizon_ms``. True if such a sum is kept."""
+        kept = False
         for content in self.contents.values():
             for element, cell in list(content.cells()):
                 if cell.sums:
-                    cell.sums = {epoch: one for epoch, one in cell.sums.items() if one.alive}
+                    sums = cell.sums.items()
+                    cell.sums = {epoch: one for epoch, one in sums if one.alive or ms_of(epoch) <= horizon_ms}
+                    kept = kept or not all(one.alive for one in cell.sums.values())
                     content.put(element, cell)
+        return kept
 
     def tidy(self) -> None:
         """Forget deadlines of what is gone, and kinds of which nothing is known."""

@@ -22,6 +22,7 @@ from raftkv.errors import ProtocolError
 from raftkv.eventual.feed import Feed
 from raftkv.eventual.messages import Check, Message, decode_message
 from raftkv.eventual.operations import Operation, Told, decode_operation, encode
+from raftkv.eventual.retention import Retention
 from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.stamps import Vector, contains, covers, hear, join, ms_of, replica_of
 from raftkv.eventual.states import SHARD_MARK, State, adopt, state_of
@@ -45,8 +46,6 @@ STUCK_S: Final = 1.0
 """When nothing arrives there for so long, a message that does not leave is an error; else there is only much to do."""
 BEAT_S: Final = 0.2
 """Between two messages while there is nothing new: others forget what is over when all have passed that moment."""
-EXPIRED_A_STEP: Final = 200
-"""Expired keys that are looked at before clients are served again."""
 RESTORE_FIRST_S: Final = 0.5
 RESTORE_LAST_S: Final = 600.0
 """Bounds of the doubling interval at which a node asks a member for the shards of its quarantined keys."""
@@ -66,15 +65,17 @@ class Limits:
     check_s: float = 5.0
     """Between two comparisons of a shard with one member."""
     away_s: float = 3600.0
-    """Nobody waits for longer for a member that is away, before forgetting what is over."""
+    """A member that is absent for this long is excused even within the budget (see :mod:`.retention`)."""
+    grace_s: float = 5.0
+    """A member counts as absent when it has not caught up for this long."""
+    retained_bytes: int = 64 * 1024 * 1024
+    """The budget for tombstones and expired keys that wait for absent members."""
 
 
 @dataclass(slots=True)
 class Peer:
     """What is known of one member."""
 
-    seen_s: float
-    """When it was last heard of."""
     up: bool = False
     known: list[Vector] | None = None
     """Of what its shards have heard; None until it says so."""
@@ -142,7 +143,7 @@ class Exchange:
         self.counters = Counters()
         self._send = send
         self._journal = journal
-        self._buried: deque[tuple[int, int]] = deque()
+        self.retention = Retention(store, limits.retained_bytes, limits.grace_s, limits.away_s)
         self._behind_since: int | None = None
         """The feed's head when the last step of expiry left keys that are due."""
 
@@ -156,16 +157,17 @@ class Exchange:
         """The others. One that has left is forgotten."""
         names = set(members)
         self.feed.keep(KEPT_SHARE * self.limits.drain_threshold if names else 0, self.store.seen)
-        self.peers = {name: self.peers.get(name) or Peer(now) for name in sorted(names)}
+        self.peers = {name: self.peers.get(name) or Peer() for name in sorted(names)}
+        self.retention.set_members(self.peers, now)
 
     # ------------------------------------------------------------ links
     def link(self, name: str, up: bool, now: float) -> None:
         """A link came up, or broke."""
         peer = self.peers.get(name)
         if peer is not None:
-            self.peers[name] = fresh = Peer(
-                now if up else peer.seen_s, up=up, passed=peer.passed, clock_ms=peer.clock_ms
-            )
+            if up or peer.up:
+                self.retention.note_contact(name)
+            self.peers[name] = fresh = Peer(up=up, passed=peer.passed, clock_ms=peer.clock_ms)
             if up:
                 self._hello(name, fresh, now, greet=True)
 
@@ -198,7 +200,6 @@ class Exchange:
         peer = self.peers.get(name)
         if peer is None or not peer.up:
             return
-        peer.seen_s = now
         if message.hello is not None:
             self._greeted(name, peer, message, now)
         elif message.number != peer.heard + 1:
@@ -216,6 +217,8 @@ class Exchange:
         peer.head = max(peer.head, message.head)
         if message.clock_ms:
             peer.clock_ms, peer.passed = max(peer.clock_ms, message.clock_ms), max(peer.passed, message.passed)
+            if self.retention.note_caught_up(name, message.clock_ms, message.absent, now) == "abandoned":
+                self._force_full_sync(now)
         peer.whole |= {shard: None for shard in message.wants if shard not in self.store.withheld}
         if message.check is not None:
             self._compare(name, peer, message.check, now)
@@ -277,14 +280,29 @@ class Exchange:
                 hear(peer.known[operation.place], operation.stamp)
         for state in message.states:
             self.adopt(state)
-            floor = self.feed.floor[state.shard]
-            for other in [one for one in self.peers.values() if one is not peer]:
-                if other.known is not None and not contains(other.known[state.shard], floor):
-                    other.doubts.setdefault(state.shard, now + DOUBT_S)
-                other.inform.add(state.shard)
+            self._announce_floor(state.shard, now, peer)
             raws.append(SHARD_MARK + encode(state))
             if peer.known is not None:
                 join(peer.known[state.shard], state.vector)
+
+    def _announce_floor(self, shard: int, now: float, source: Peer | None = None) -> None:
+        """Hold back a shard's operations from members that lack changes which are not in the feed."""
+        for other in [one for one in self.peers.values() if one is not source]:
+            if other.known is not None and not contains(other.known[shard], self.feed.floor[shard]):
+                other.doubts.setdefault(shard, now + DOUBT_S)
+            other.inform.add(shard)
+
+    def _force_full_sync(self, now: float) -> None:
+        """Make every member merge this node's state, by taking in each shard a stamp that no operation has.
+
+        Other members may have applied increments to sums that were dropped here. A merge drops them there too.
+        """
+        for shard, seen in enumerate(self.store.seen):
+            if seen:
+                stamp = self.store.clock.next()
+                hear(seen, stamp)
+                hear(self.feed.floor[shard], stamp)
+                self._announce_floor(shard, now)
 
     def adopt(self, state: State) -> None:
         """Join a shard of another member. Operations that are not remembered here one by one came with it."""
@@ -375,6 +393,8 @@ class Exchange:
             message = Message(0, 0, operations=[raw for _, _, raw in found], head=head, hurry=peer.asked)
             if caught_up:
                 message.clock_ms, message.passed = self.store.clock.now_ms, peer.head
+                members = self.retention.members
+                message.absent = {other: members[other].contact_ms for other, one in self.peers.items() if not one.up}
                 message.check = self._question(peer, now)
             if not self._tell(name, peer, message, now):
                 return
@@ -444,9 +464,10 @@ class Exchange:
         assert peer.known is not None
         found: list[Told] = []
         at, size = peer.at, 0
-        told, first = self.feed.told, self.feed.first
-        while at < self.feed.head and len(found) < most and size < MESSAGE_BYTES:
-            one = shard, stamp, raw = told[at - first]
+        for one in self.feed.since(at):
+            if len(found) >= most or size >= MESSAGE_BYTES:
+                break
+            shard, stamp, raw = one
             if shard in peer.doubts:
                 if not contains(peer.known[shard], self.feed.floor[shard]):
                     break
@@ -486,21 +507,14 @@ class Exchange:
     # ------------------------------------------------------------ forgetting
     def forget(self, now: float) -> bool:
         """What is over is forgotten when all members have heard of it. True: call again soon, more keys may be due."""
-        waited_for = [one for one in self.peers.values() if now - one.seen_s < self.limits.away_s]
-        until_ms = min([self.store.clock.now_ms, *(one.clock_ms for one in waited_for)])
         # While behind, also remove one key for each operation since the last step, or writes could outrun expiry.
         written = 0 if self._behind_since is None else self.feed.head - self._behind_since
-        removed, more = self.store.remove_due(until_ms, EXPIRED_A_STEP + written)
+        removed, more = self.retention.expire(self.peers, now, written)
         if removed:
             self.publish(removed)
         self._behind_since = self.feed.head if more else None
-        passed = min((one.passed for one in waited_for), default=self.feed.head)
-        while self._buried and self._buried[0][0] <= passed:
-            if cleared := self.store.bury(self._buried.popleft()[1]):
-                self.publish(cleared)
-        generation = self.store.next_generation()
-        if generation:
-            self._buried.append((self.feed.head, generation))
+        self.retention.collect(self.peers, self.feed.head, self.publish)
+        self.feed.spare_bytes = self.retention.budget_bytes
         return more
 
 

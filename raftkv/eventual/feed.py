@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
 from raftkv.eventual.operations import Told
@@ -11,6 +13,7 @@ from raftkv.eventual.stamps import Vector, hear
 
 KEPT_BYTES: Final = 128 * 1024 * 1024
 """Most memory for operations that are remembered for members that may lack them."""
+NEAR_END: Final = 4
 TOLD_BYTES: Final = 250
 """What one takes besides its encoded form."""
 
@@ -24,6 +27,8 @@ class Feed:
         self.told: deque[Told] = deque()
         self._kept = 0
         self._bytes = 0
+        self.spare_bytes = KEPT_BYTES
+        """Most memory for operations that no connected member needs."""
         self.head = 1
         """How many there ever were. The first stands for all that was here at the start: who is past it has heard of that."""
         self.needed = 0
@@ -43,6 +48,13 @@ class Feed:
         """The number of the oldest that is kept."""
         return self.head - len(self.told)
 
+    def since(self, number: int) -> Iterator[Told]:
+        """The operations from ``number`` on, found from the nearer end. Do not add any while iterating."""
+        left = self.head - number
+        if left * NEAR_END < len(self.told):
+            return reversed(list(islice(reversed(self.told), left)))
+        return islice(self.told, number - self.first, None)
+
     def add(self, told: list[Told]) -> None:
         """New ones."""
         self.head += len(told)
@@ -50,7 +62,9 @@ class Feed:
             return
         self.told += told
         self._bytes += sum([len(raw) + TOLD_BYTES for _, _, raw in told])
-        while self._bytes > KEPT_BYTES or (len(self.told) > self._kept and self.first < self.needed):
+        while self._bytes > KEPT_BYTES or (
+            (len(self.told) > self._kept or self._bytes > self.spare_bytes) and self.first < self.needed
+        ):
             shard, stamp, raw = self.told.popleft()
             self._bytes -= len(raw) + TOLD_BYTES
             hear(self.floor[shard], stamp)

@@ -50,6 +50,8 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     """Of what some shards have heard by now."""
     ask: list[ShardNumber] = []
     """Shards of which the sender wants to know that."""
+    absent: dict[str, int] = {}
+    """With ``clock_ms``: the members that the sender is not connected to, and the last contact with each."""
 
 
 _decode: Final = msgspec.msgpack.Decoder(Message).decode

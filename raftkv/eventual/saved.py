@@ -65,12 +65,13 @@ def dump(store: Store) -> Iterator[bytes]:
 
 def load(store: Store, chunks: Iterable[bytes]) -> None:
     """What :func:`dump` wrote, in chunks of any length."""
-    held, begun = b"", False
+    held, begun = bytearray(), False
     for chunk in chunks:
         held += chunk
         if held and not begun:
-            _read_format(store, held)
-            held, begun = held[1:], True
+            _read_format(store, chunk)
+            del held[:1]
+            begun = True
         while len(held) >= _LENGTH.size:
             end = _LENGTH.size + _LENGTH.unpack_from(held)[0]
             if len(held) < end:
@@ -79,6 +80,6 @@ def load(store: Store, chunks: Iterable[bytes]) -> None:
                 adopt(store, decode_state(held[_LENGTH.size : end]))
             except msgspec.DecodeError as error:
                 raise InvariantError(f"a snapshot of eventual databases cannot be read: {error}") from error
-            held = held[end:]
+            del held[:end]
     if held:
         raise InvariantError("a snapshot of eventual databases ends in the middle of a shard")

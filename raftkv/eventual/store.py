@@ -6,7 +6,7 @@ operations, or as the state of whole shards; both come to the same.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
@@ -31,6 +31,7 @@ from raftkv.eventual.stamps import (
     Vector,
     covers,
     hear,
+    ms_of,
     replica_of,
 )
 from raftkv.eventual.usual import usual_part
@@ -66,6 +67,8 @@ class Store:
         self.conflicts = Conflicts()
         self.graves: dict[tuple[int, bytes], int] = {}
         """Keys that hold something only for those who have not heard that it is gone, by generation; the latest last."""
+        self.pinned: OrderedDict[tuple[int, bytes], None] = OrderedDict()
+        """Keys with tombstones that :meth:`bury` kept for an absent member."""
         self._generation = 1
 
     def open(self, number: int) -> View:
@@ -380,16 +383,19 @@ class Store:
         return total.to_bytes(16, "big")
 
     # ------------------------------------------------------------ forgetting
-    def remove_due(self, until_ms: int, most: int) -> tuple[list[Told], bool]:
+    def remove_due(self, until_ms: int, most: int, keep: Callable[[int, bytes], bool]) -> tuple[list[Told], bool]:
         """Remove up to ``most`` keys that expired before ``until_ms``, which all members have passed; and whether more may be due.
 
-        Whoever set the deadline does it for all; if it does not, any other node.
+        Whoever set the deadline does it for all; if it does not, any other node. A key for which ``keep`` is true
+        stays, and is not due again before :meth:`View.requeue`.
         """
         found: list[Told] = []
         left = most
         for number, view in self.views.items():
             for at_ms, key in islice(view.due(until_ms), left):
                 left -= 1
+                if keep(number, key):
+                    continue
                 mark = view.entries[shard_of(key)].get(key)
                 setter = max(mark.deadlines, default=b"") if isinstance(mark, Entry) else mark
                 if type(setter) is bytes and replica_of(setter) == self.clock.replica:
@@ -412,11 +418,16 @@ class Store:
         self._generation += 1
         return self._generation - 1
 
-    def bury(self, generation: int) -> list[Told]:
+    def unpin(self, most: int) -> None:
+        """Queue the oldest pinned keys for collection again."""
+        for _ in range(min(most, len(self.pinned))):
+            self.graves.setdefault(self.pinned.popitem(last=False)[0], self._generation)
+
+    def bury(self, generation: int, horizon_ms: int = 0) -> list[Told]:
         """Forget what was kept for others up to this generation: all members have heard that it is gone.
 
         Births and deadlines without a value are removed by the operations returned. If each node just forgot them, a
-        later write would meet them on some nodes only.
+        later write would meet them on some nodes only. Tombstones from up to ``horizon_ms`` are kept and pinned.
         """
         found: list[Told] = []
         while self.graves and next(iter(self.graves.values())) <= generation:
@@ -427,10 +438,15 @@ class Store:
             if not isinstance(view.entries[shard].get(key), bytes | None):
                 try:
                     entry = self.opened(view, key, shard)
-                    if entry.orphaned and (told := self._capture(number, view, key, written=False, before=None)):
+                    stamps = (*entry.births, *entry.deadlines) if entry.orphaned else ()
+                    pinned = any(ms_of(stamp) <= horizon_ms for stamp in stamps)
+                    if stamps and not pinned and (told := self._capture(number, view, key, written=False, before=None)):
                         found.append(told)
-                    entry.bury()
+                    kept = entry.bury(horizon_ms)
                     self.settle(number, view, key, entry, cut=False)
+                    if pinned or kept:
+                        self.graves.pop((number, key), None)
+                        self.pinned[number, key] = None
                 except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
                     self.quarantine(number, key, error)
         return found

@@ -147,3 +147,8 @@ class View(Database):
             at_ms = self._expires[keys[0]]
             self._by_deadline.discard(at_ms, keys[0])
             yield at_ms, keys[0]
+
+    def requeue(self, key: bytes) -> None:
+        """Let :meth:`due` yield a key again, if it still has a deadline."""
+        if key in self._expires:
+            self._by_deadline.add(self._expires[key], key)

@@ -322,6 +322,7 @@ class ServerNode:
         self.raft.on_link.append(made.on_link)
         self.calls.part = made.part
         made.room = self._keeper.room_here
+        made.maxmemory = self._keeper.limit_here
         made.publish = self.pubsub.published
         return made
 

@@ -9,8 +9,8 @@ from raftkv.commands.registry import all_commands
 from raftkv.eventual.capture import Capture
 from raftkv.eventual.contents import Elements
 from raftkv.eventual.entries import Entry
-from raftkv.eventual.exchange import EXPIRED_A_STEP
 from raftkv.eventual.operations import FOREVER, WHOLE_KEY
+from raftkv.eventual.retention import EXPIRED_A_STEP
 from raftkv.eventual.runner import ABSENT, ELSEWHERE
 from raftkv.eventual.saved import dump
 from tests.simulation.eventual_model import check_against_model

@@ -40,6 +40,7 @@ def status(context: ServerContext, _argv: Argv) -> Reply:
             b"pending": exchange.pending(peer),
             b"behind_ms": max(now_ms - peer.clock_ms, 0) if peer.clock_ms else -1,
             b"whole_shards_waiting": len(peer.whole),
+            b"retention": exchange.retention.members[name].stage.encode(),
         }
         for name, peer in exchange.peers.items()
     ]

@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from random import Random
 from typing import Any, Final, NamedTuple, TypeVar
 
+from persistence.errors import LogFailedError
 from raftkv.clock import Clock
 from raftkv.commands.registry import Context, Publish
 from raftkv.config import Settings
@@ -28,6 +30,7 @@ from raftkv.errors import (
 )
 from raftkv.eventual.exchange import Exchange, Limits
 from raftkv.eventual.operations import KEY_TTLS
+from raftkv.eventual.retention import Stage
 from raftkv.eventual.runner import INTERRUPTED, EventualRunner
 from raftkv.eventual.saved import entry_of
 from raftkv.fast.plain import Lane
@@ -49,6 +52,12 @@ UNWRITTEN: Final = "the log of eventual databases cannot be written; other membe
 HEIRS_POLL_S: Final = 0.005
 ANONYMOUS: Final = b"\0" * 16
 """The only session here: what is repeated may be done twice."""
+STAGES: Final[dict[Stage, str]] = {
+    "present": "a member has caught up with eventual databases",
+    "awaited": "a member is absent; expired keys and tombstones are kept for it",
+    "excused": "a member is still absent; only expired keys and tombstones that it may know are kept for it",
+    "abandoned": "nothing more is kept for an absent member; its writes to deleted counters and expired keys may be lost",
+}
 
 _Result = TypeVar("_Result")
 
@@ -108,8 +117,10 @@ class EventualDatabases:
         """Tells all subscribers what scripts publish: only this node runs them."""
         self.room: Callable[[], int | None] = lambda: None
         """Whether commands that may take memory are refused now."""
+        self.maxmemory: Callable[[], int] = lambda: 0
         self.store = saved.store
         self.exchange = Exchange(self.store, self._send, self._records_came, _limits(settings))
+        self.exchange.retention.on_stage = self._log_stage
         self.runner = EventualRunner(self.store, self.exchange.publish, strict=settings.eventual_strict)
         self.open()
 
@@ -201,11 +212,17 @@ class EventualDatabases:
             self._give_up(now)
         if self.store.views:  # before, the others may be of a version that knows nothing of this
             self._meet(now)
+            self.exchange.retention.maxmemory, self.exchange.retention.room = self.maxmemory(), self.room()
             if self._forgetting is None:
                 self._forget()
             self._tell()
-        if self._saved.care(self._settings.snapshot_log_bytes):
-            self._saved.log.request_sync()
+        with suppress(LogFailedError):  # the log's thread reports it
+            if self._saved.care(self._settings.snapshot_log_bytes):
+                self._saved.log.request_sync()
+
+    def _log_stage(self, member: str, stage: Stage) -> None:
+        write = self._log.warning if stage in ("excused", "abandoned") else self._log.info
+        write(STAGES[stage], member=member, stage=stage, held_bytes=self.exchange.retention.held_bytes)
 
     def _forget(self) -> None:
         """Remove expired keys and tombstones, in steps between which clients are served."""
@@ -420,7 +437,7 @@ class EventualDatabases:
     def _write(self) -> None:
         log = self._saved.log
         records, self._records = self._records, []
-        if log.failed is None:
+        with suppress(LogFailedError):  # checking first would race with the log's thread, which reports the failure
             log.append(log.last_index + 1, TERM, entry_of(records, self.store.format))
             if not log.write_now():
                 log.request_sync()

@@ -123,6 +123,10 @@ class MemoryKeeper:
         return not budget.limit or 8 * in_flight_bytes < max(budget.limit - budget.used, budget.limit // 16)
 
     # ------------------------------------------------------------ eventual databases
+    def limit_here(self) -> int:
+        """The ``maxmemory`` in force; 0 without a limit."""
+        return self._budget.limit
+
     def room_here(self) -> int | None:
         """Bytes that they may still take: negative when memory is full, None without a limit.
 

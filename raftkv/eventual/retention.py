@@ -1,0 +1,198 @@
+"""Removes expired keys and tombstones, and bounds how many of them an absent member can hold up.
+
+Normally they are removed once every member has passed them: a member may have extended the TTL, or be incrementing the
+deleted counter. When those held up by absent members exceed the budget, the node stops waiting, in two stages:
+
+* *Excused.* A member can only extend a TTL or continue a sum that it has received. So whatever was created after the
+  last contact between it and any present member is removed, and only older items stay *pinned*. They are bounded by the
+  data that existed when the member left, and none of its writes is lost.
+* *Abandoned.* Pinned items are removed too, if they exceed the budget while ``maxmemory`` is nearly reached, or if they
+  grow by another budget because the last contact keeps advancing. The member's increments to those sums and its
+  extensions of those TTLs are lost.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final, Literal, Protocol, TypeAlias
+
+from raftkv.eventual.operations import FOREVER, Told
+from raftkv.eventual.shards import shard_of
+from raftkv.eventual.stamps import COUNT_BITS, ms_of
+from raftkv.eventual.store import Store
+
+EXPIRED_A_STEP: Final = 200
+"""Expired keys that are looked at before clients are served again."""
+TOMBSTONE_BYTES: Final = 700
+GENERATION_BYTES: Final = 120
+EXPIRED_BYTES: Final = 400
+"""Estimates; the last is in addition to the key and its value."""
+MAXMEMORY_SHARE: Final = 8
+"""The budget is at most ``maxmemory`` divided by this."""
+
+Stage: TypeAlias = Literal["present", "awaited", "excused", "abandoned"]
+
+
+class Progress(Protocol):
+    """What the exchange knows of a member."""
+
+    up: bool
+    clock_ms: int
+    passed: int
+
+
+@dataclass(slots=True)
+class Presence:
+    """Whether this node waits for a member."""
+
+    caught_up_s: float
+    """When the member last reported that it had sent everything."""
+    stage: Stage = "present"
+    contact_ms: int = 0
+    """The member has no stamp of a present member that is later than this. 0: unknown since this node started."""
+
+
+class Retention:
+    """Decides when expired keys and tombstones are removed. Call :meth:`step` periodically."""
+
+    def __init__(self, store: Store, budget_bytes: int, grace_s: float, away_s: float) -> None:
+        self.members: dict[str, Presence] = {}
+        self.on_stage: Callable[[str, Stage], None] = lambda _name, _stage: None
+        self.maxmemory = 0
+        self.room: int | None = None
+        """Free bytes below ``maxmemory``; None without a limit."""
+        self._store = store
+        self._budget_bytes, self._grace_s, self._away_s = budget_bytes, grace_s, away_s
+        self._started_ms = max(store.clock.wall_ms(), store.clock.time >> COUNT_BITS)
+        self._generations: deque[tuple[int, int]] = deque()
+        """Pairs of a feed position and the generation of tombstones that ended there."""
+        self._expired: OrderedDict[tuple[int, bytes], int] = OrderedDict()
+        """Expired keys that are kept for absent members, and their sizes."""
+        self._expired_bytes = 0
+        self._review_keys = self._review_tombstones = 0
+        """How many of the kept items must be decided again, because a member's stage has changed."""
+        self._excused_ms = self._baseline_bytes = 0
+        """The horizon when a member was last excused, and the bytes that are pinned up to it."""
+
+    @property
+    def budget_bytes(self) -> int:
+        """The configured budget, or less if ``maxmemory`` is small."""
+        return min(self._budget_bytes, self.maxmemory // MAXMEMORY_SHARE or self._budget_bytes)
+
+    @property
+    def held_bytes(self) -> int:
+        """The estimated memory of tombstones, and of expired keys that are kept for absent members."""
+        waiting = len(self._store.graves) * TOMBSTONE_BYTES + len(self._generations) * GENERATION_BYTES
+        return waiting + self._pinned_bytes
+
+    @property
+    def _pinned_bytes(self) -> int:
+        return len(self._store.pinned) * TOMBSTONE_BYTES + self._expired_bytes
+
+    # ------------------------------------------------------------ members
+    def set_members(self, names: Iterable[str], now: float) -> None:
+        """Track these members, and release what was kept for others."""
+        before, self.members = self.members, {name: self.members.get(name) or Presence(now) for name in names}
+        if before.keys() - self.members.keys():
+            self._review()
+
+    def note_contact(self, name: str) -> None:
+        """Record that a member may have everything that this node has now."""
+        self.members[name].contact_ms = self._store.clock.now_ms
+
+    def note_caught_up(self, name: str, clock_ms: int, absent: Mapping[str, int], now: float) -> Stage:
+        """Record that a member has sent everything up to ``clock_ms``, and return its previous stage.
+
+        ``absent`` has its last contact with each member to which it is not connected.
+        """
+        for other, presence in self.members.items():
+            presence.contact_ms = max(presence.contact_ms, absent.get(other, clock_ms))
+        before = self.members[name].stage
+        self.members[name].caught_up_s = now
+        self._enter(name, "present")
+        return before
+
+    def _enter(self, name: str, stage: Stage) -> None:
+        if self.members[name].stage != stage:
+            self.members[name].stage = stage
+            if stage == "excused":
+                self._excused_ms = self._horizon_ms()
+            if stage != "awaited":
+                self._review()
+            self.on_stage(name, stage)
+
+    def _review(self) -> None:
+        self._review_keys, self._review_tombstones = len(self._expired), len(self._store.pinned)
+
+    def _horizon_ms(self) -> int:
+        """The time of the newest stamp that an excused member may have; 0 if there is no such member."""
+        excused = [one for one in self.members.values() if one.stage == "excused"]
+        return max((one.contact_ms or self._started_ms for one in excused), default=0)
+
+    def _update_stages(self, now: float) -> None:
+        budget, pinned = self.budget_bytes, self._pinned_bytes
+        if self._horizon_ms() <= self._excused_ms:
+            self._baseline_bytes = pinned
+        tight = self.room is not None and self.room < budget
+        allowed = budget if tight else budget + self._baseline_bytes
+        undecided = self._review_keys or any(one.stage == "awaited" for one in self.members.values())
+        for name, one in self.members.items():
+            absent_s = now - one.caught_up_s
+            if one.stage == "present" and absent_s >= self._grace_s:
+                self._enter(name, "awaited")
+            elif one.stage == "awaited" and (self.held_bytes > budget or absent_s >= self._away_s):
+                self._enter(name, "excused")
+                undecided = True
+            elif one.stage == "excused" and pinned > allowed and not undecided:
+                self._enter(name, "abandoned")
+
+    # ------------------------------------------------------------ removing
+    def expire(self, peers: Mapping[str, Progress], now: float, extra: int) -> tuple[list[Told], bool]:
+        """Remove a step's worth of expired keys, plus ``extra``. Returns the operations, and whether more may be due."""
+        for name, peer in peers.items():
+            if peer.up:
+                self.note_contact(name)
+        self._update_stages(now)
+        self._requeue(EXPIRED_A_STEP)
+        stages = {name: one.stage for name, one in self.members.items()}
+        clocks = [peer.clock_ms for name, peer in peers.items() if stages[name] == "present"]
+        horizon_ms = FOREVER if "awaited" in stages.values() else self._horizon_ms()
+        removed, more = self._store.remove_due(
+            min([self._store.clock.now_ms, *clocks]),
+            EXPIRED_A_STEP + extra,
+            lambda number, key: horizon_ms > 0 and self._keep(number, key, horizon_ms),
+        )
+        return removed, more or bool(self._review_keys or self._review_tombstones)
+
+    def _keep(self, number: int, key: bytes, horizon_ms: int) -> bool:
+        """Keep an expired key if its value may have existed at ``horizon_ms``."""
+        view = self._store.views[number]
+        self._expired_bytes -= self._expired.pop((number, key), 0)
+        origins = self._store.opened(view, key, shard_of(key)).identity
+        if origins and ms_of(min(origins)) > horizon_ms:
+            return False
+        size = self._expired[number, key] = EXPIRED_BYTES + view.weigh(key, view.raw(key))
+        self._expired_bytes += size
+        return True
+
+    def _requeue(self, most: int) -> None:
+        """Return up to ``most`` kept keys and as many tombstones to the store's queues."""
+        for _ in range(min(most, self._review_keys, len(self._expired))):
+            (number, key), size = self._expired.popitem(last=False)
+            self._expired_bytes -= size
+            self._store.views[number].requeue(key)
+        self._store.unpin(min(most, self._review_tombstones))
+        self._review_keys = max(self._review_keys - most, 0)
+        self._review_tombstones = max(self._review_tombstones - most, 0)
+
+    def collect(self, peers: Mapping[str, Progress], head: int, publish: Callable[[list[Told]], None]) -> None:
+        """Collect the tombstones that every awaited member has passed. ``head`` is the feed's."""
+        awaited = [peer for name, peer in peers.items() if self.members[name].stage in ("present", "awaited")]
+        passed = min((peer.passed for peer in awaited), default=head)
+        if generation := self._store.next_generation():
+            self._generations.append((head, generation))
+        while self._generations and self._generations[0][0] <= passed:
+            if cleared := self._store.bury(self._generations.popleft()[1], self._horizon_ms()):
+                publish(cleared)
