@@ -152,7 +152,7 @@ class EventualWorld:
         self.latency_s = latency_s
         self.messages = 0
         self.names = tuple(f"n{number}" for number in range(1, nodes + 1))
-        self.limits = Limits(**{"check_s": 0.5} | limits)
+        self.limits = Limits(**{"check_s": 0.5, "chunk_cells": 4} | limits)
         self.links: dict[tuple[str, str], deque[tuple[float, bytes]]] = {
             (a, b): deque() for a in self.names for b in self.names if a != b
         }
@@ -253,7 +253,7 @@ class _Run:
         self.world = EventualWorld(
             f"{profile.name}/{seed}", nodes, max(profile.latency_s, 0.001),
             drain_threshold=(3, 50, 10_000)[seed % 3], drain_delay_s=0.01,
-            grace_s=0.3, retained_bytes=(64 << 20, 2000)[seed % 2],
+            chunk_cells=(8, 32)[seed // 2 % 2], grace_s=0.3, retained_bytes=(64 << 20, 2000)[seed % 2],
         )  # fmt: skip
         self.dice = Random(f"{profile.name}/{seed}/faults")  # noqa: S311 -- seeded on purpose
         for member in self.world.members.values():

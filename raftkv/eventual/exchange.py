@@ -12,21 +12,25 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
 import msgspec
 
 from raftkv.errors import ProtocolError
+from raftkv.eventual.chunks import CHUNK_MARK, CHUNKED, Chunk, Export
 from raftkv.eventual.feed import Feed
+from raftkv.eventual.merging import Merge, stage
 from raftkv.eventual.messages import Check, Message, decode_message
 from raftkv.eventual.operations import Operation, Told, decode_operation, encode
+from raftkv.eventual.peers import RESTORE_FIRST_S, RESTORE_LAST_S, Counters, Limits, Peer
 from raftkv.eventual.retention import Retention
 from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.stamps import Vector, contains, covers, hear, join, ms_of, replica_of
 from raftkv.eventual.states import SHARD_MARK, State, adopt, state_of
 from raftkv.eventual.store import Store
+
+__all__ = ["Exchange", "Limits"]
 
 MESSAGE_BYTES: Final = 1024 * 1024
 """A message with operations ends when it is so long."""
@@ -46,87 +50,6 @@ STUCK_S: Final = 1.0
 """When nothing arrives there for so long, a message that does not leave is an error; else there is only much to do."""
 BEAT_S: Final = 0.2
 """Between two messages while there is nothing new: others forget what is over when all have passed that moment."""
-RESTORE_FIRST_S: Final = 0.5
-RESTORE_LAST_S: Final = 600.0
-"""Bounds of the doubling interval at which a node asks a member for the shards of its quarantined keys."""
-
-
-@dataclass(slots=True)
-class Limits:
-    """Settings of the exchange."""
-
-    drain_threshold: int = 10_000
-    """More operations than this are not sent one by one: the member gets whole shards."""
-    drain_batch: int = 200
-    drain_delay_s: float = 0.02
-    drain_errors: int = 3
-    skew_ms: int = 60_000
-    """Clocks of others may be ahead by so much."""
-    check_s: float = 5.0
-    """Between two comparisons of a shard with one member."""
-    away_s: float = 3600.0
-    """A member that is absent for this long is excused even within the budget (see :mod:`.retention`)."""
-    grace_s: float = 5.0
-    """A member counts as absent when it has not caught up for this long."""
-    retained_bytes: int = 64 * 1024 * 1024
-    """The budget for tombstones and expired keys that wait for absent members."""
-
-
-@dataclass(slots=True)
-class Peer:
-    """What is known of one member."""
-
-    up: bool = False
-    known: list[Vector] | None = None
-    """Of what its shards have heard; None until it says so."""
-    at: int = 0
-    """The next of the feed to be looked at for it."""
-    backlog: int = 0
-    """What was in the feed when it came back is sent in small pieces up to here."""
-    whole: dict[int, Vector | None] = field(default_factory=dict)
-    """Shards that it gets whole, unless it hears of all this from others meanwhile."""
-    doubts: dict[int, float] = field(default_factory=dict)
-    """Shards that came whole from another member. Nothing more is told of them before this one has heard of what was new:
-    from others, or it gets them whole, too, at this time.
-    """
-    inform: set[int] = field(default_factory=set)
-    """Shards of which it is to be told what they have heard of."""
-    asked_s: float = 0.0
-    sent: int = 0
-    confirmed: int = 0
-    marks: deque[tuple[int, int]] = field(default_factory=deque)
-    """Messages on their way, and how far in the feed each brings the peer."""
-    reached: int = 0
-    """So much of the feed it surely has."""
-    asked: bool = False
-    """Somebody waits for it to say so."""
-    heard: int = 0
-    answered: int = 0
-    """Of those, what it was told has arrived."""
-    head: int = 0
-    """How far it has told its feed."""
-    passed: int = 0
-    """How much of this node's feed it has surely heard, and told all that it knew before."""
-    clock_ms: int = 0
-    not_before: float = 0.0
-    errors: int = 0
-    spoke_s: float = 0.0
-    moved_s: float = 0.0
-    checked_s: float = 0.0
-    shard: int = 0
-    restore_at_s: float = 0.0
-    restore_gap_s: float = RESTORE_FIRST_S
-
-
-class Counters:
-    """For metrics."""
-
-    def __init__(self) -> None:
-        self.drains = 0
-        self.skipped = 0
-        self.drained = 0
-        self.repaired = 0
-        self.ahead = 0
 
 
 class Exchange:
@@ -144,12 +67,18 @@ class Exchange:
         self._send = send
         self._journal = journal
         self.retention = Retention(store, limits.retained_bytes, limits.grace_s, limits.away_s)
+        self._merge: Merge | None = None
+        self._inbox: deque[tuple[str, Peer, Message]] = deque()
+        """Messages that wait for the end of a merge. None is confirmed, so the senders' windows bound them."""
+        store.staged.clear()  # transfers that a crash interrupted
         self._behind_since: int | None = None
         """The feed's head when the last step of expiry left keys that are due."""
 
     # ------------------------------------------------------------ here
     def publish(self, told: list[Told]) -> None:
         """Commands of this node did these."""
+        if self._merge is not None:
+            self._merge.note(told)
         self.feed.add(told)
         self._journal([raw for _, _, raw in told])
 
@@ -157,6 +86,8 @@ class Exchange:
         """The others. One that has left is forgotten."""
         names = set(members)
         self.feed.keep(KEPT_SHARE * self.limits.drain_threshold if names else 0, self.store.seen)
+        for name in self.peers.keys() - names:
+            self.store.staged.pop(self.peers[name].replica, None)
         self.peers = {name: self.peers.get(name) or Peer() for name in sorted(names)}
         self.retention.set_members(self.peers, now)
 
@@ -165,6 +96,7 @@ class Exchange:
         """A link came up, or broke."""
         peer = self.peers.get(name)
         if peer is not None:
+            self.store.staged.pop(peer.replica, None)
             if up or peer.up:
                 self.retention.note_contact(name)
             self.peers[name] = fresh = Peer(up=up, passed=peer.passed, clock_ms=peer.clock_ms)
@@ -200,6 +132,12 @@ class Exchange:
         peer = self.peers.get(name)
         if peer is None or not peer.up:
             return
+        if self._merge is not None or self._inbox:
+            self._inbox.append((name, peer, message))
+        else:
+            self._handle(name, peer, message, now)
+
+    def _handle(self, name: str, peer: Peer, message: Message, now: float) -> None:
         if message.hello is not None:
             self._greeted(name, peer, message, now)
         elif message.number != peer.heard + 1:
@@ -228,7 +166,8 @@ class Exchange:
     def _greeted(self, name: str, peer: Peer, message: Message, now: float) -> None:
         hello = message.hello or {}
         peer.known = [{replica_of(stamp): stamp for stamp in hello.get(shard, ())} for shard in range(SHARDS)]
-        peer.whole = self._below(peer.known)
+        peer.whole, peer.export = self._below(peer.known), None
+        self.store.staged.pop(peer.replica, None)
         lacks = self._lacks(peer.known)
         peer.at, peer.backlog = next(lacks, self.feed.head), self.feed.head
         if next(islice(lacks, self.limits.drain_threshold - 1, None), None) is not None:
@@ -284,10 +223,50 @@ class Exchange:
             raws.append(SHARD_MARK + encode(state))
             if peer.known is not None:
                 join(peer.known[state.shard], state.vector)
+        if message.chunk is not None:
+            self._take_chunk(peer, message.chunk, now, raws)
+
+    def _take_chunk(self, peer: Peer, chunk: Chunk, now: float, raws: list[bytes]) -> None:
+        store, before = self.store, dict(self.store.seen[chunk.shard])
+        store.format, peer.replica = max(store.format, CHUNKED), chunk.sender
+        try:
+            self._merge = stage(store, chunk, self.limits.chunk_cells)
+        except ValueError:  # a hello has discarded the transfer here
+            self._begin_anew(peer, now)
+            return
+        raws.append(CHUNK_MARK + encode(chunk))
+        if chunk.vector is not None:
+            if store.seen[chunk.shard] != before:
+                join(self.feed.floor[chunk.shard], chunk.vector)
+            self._announce_floor(chunk.shard, now, peer)
+            if peer.known is not None:
+                join(peer.known[chunk.shard], chunk.vector)
+            self._continue_merge()
+
+    def _continue_merge(self) -> None:
+        merge, self._merge = self._merge, None
+        if merge is not None and merge.step():
+            self._merge = merge
+
+    def _work_off(self, now: float) -> None:
+        """Do one step of the merge, or handle the messages that waited for it."""
+        for peer in self.peers.values():
+            peer.moved_s = now  # its confirmations may be in the inbox
+        self._continue_merge()
+        while self._merge is None and self._inbox:
+            name, peer, message = self._inbox.popleft()
+            if self.peers.get(name) is peer:
+                self._handle(name, peer, message, now)
+                if message.chunk is not None or message.operations:
+                    return
 
     def _announce_floor(self, shard: int, now: float, source: Peer | None = None) -> None:
         """Hold back a shard's operations from members that lack changes which are not in the feed."""
-        for other in [one for one in self.peers.values() if one is not source]:
+        for other in self.peers.values():
+            if other.export is not None and other.export.shard == shard:
+                other.export = None  # its operations would not account for the change
+            if other is source:
+                continue
             if other.known is not None and not contains(other.known[shard], self.feed.floor[shard]):
                 other.doubts.setdefault(shard, now + DOUBT_S)
             other.inform.add(shard)
@@ -340,6 +319,10 @@ class Exchange:
     # ------------------------------------------------------------ what goes
     def step(self, now: float) -> None:
         """Tell every member what it lacks; after each write, and now and then."""
+        if self._merge is not None or self._inbox:
+            self._work_off(now)
+        if self._merge is not None:
+            return
         for name, peer in self.peers.items():
             if not peer.up or now < peer.not_before:
                 continue
@@ -367,6 +350,8 @@ class Exchange:
 
     def more_in_s(self, now: float) -> float | None:
         """When there is more to be told, in seconds; None when nothing waits but for others."""
+        if self._merge is not None or self._inbox:
+            return 0.0
         waits = [
             max(peer.not_before - now, 0.0)
             for peer in self.peers.values()
@@ -411,15 +396,35 @@ class Exchange:
 
     def _send_shard(self, name: str, peer: Peer, known: list[Vector], now: float) -> bool:
         """Send the next shard that the peer needs whole. False if there is none, or all of them are withheld."""
+        if peer.export is not None:
+            self._send_chunk(name, peer, peer.export, known, now)
+            return True
         for shard, lacks in list(peer.whole.items()):
             if lacks is not None and contains(known[shard], lacks):
                 del peer.whole[shard]
+            elif shard not in self.store.withheld and self.store.format >= CHUNKED:
+                self._send_chunk(name, peer, Export(self.store, self.feed, shard, self.limits.chunk_cells), known, now)
+                return True
             elif shard not in self.store.withheld and (state := state_of(self.store, shard)) is not None:
                 if self._tell(name, peer, Message(0, 0, states=[state]), now):
                     del peer.whole[shard]
                     join(known[shard], self.store.seen[shard].values())
                 return True
         return False
+
+    def _send_chunk(self, name: str, peer: Peer, export: Export, known: list[Vector], now: float) -> None:
+        """Continue a transfer. If that fails, the shard stays in ``peer.whole`` and a new transfer begins."""
+        peer.export = None
+        if export.position < self.feed.first:
+            return
+        chunk = export.next()
+        if export.shard in self.store.withheld or not self._tell(name, peer, Message(0, 0, chunk=chunk), now):
+            return
+        if chunk.vector is None:
+            peer.export = export
+        else:
+            peer.whole.pop(export.shard, None)
+            join(known[export.shard], chunk.vector)
 
     def _talk_of_shards(self, name: str, peer: Peer, known: list[Vector], now: float) -> None:
         """Say and ask of what shards have heard. One of which the member does not hear enough from others goes there."""
@@ -500,13 +505,16 @@ class Exchange:
         shard = check.shard
         if sorted(self.store.seen[shard].values()) != check.vector:
             return
-        if self.store.digest(shard) != check.digest and (state := state_of(self.store, shard)) is not None:
+        if self.store.digest(shard) not in (None, check.digest):
             self.counters.repaired += 1
-            self._tell(name, peer, Message(0, 0, states=[state], wants=[shard]), now)
+            peer.whole[shard] = None
+            self._tell(name, peer, Message(0, 0, wants=[shard]), now)
 
     # ------------------------------------------------------------ forgetting
     def forget(self, now: float) -> bool:
         """What is over is forgotten when all members have heard of it. True: call again soon, more keys may be due."""
+        if self._merge is not None:
+            return False
         # While behind, also remove one key for each operation since the last step, or writes could outrun expiry.
         written = 0 if self._behind_since is None else self.feed.head - self._behind_since
         removed, more = self.retention.expire(self.peers, now, written)

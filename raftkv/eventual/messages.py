@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from raftkv.errors import ProtocolError
+from raftkv.eventual.chunks import Chunk
 from raftkv.eventual.shards import ShardNumber
 from raftkv.eventual.stamps import Stamp
 from raftkv.eventual.states import State
@@ -52,6 +53,8 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     """Shards of which the sender wants to know that."""
     absent: dict[str, int] = {}
     """With ``clock_ms``: the members that the sender is not connected to, and the last contact with each."""
+    chunk: Chunk | None = None
+    """In place of ``states``, from cluster version 4 on."""
 
 
 _decode: Final = msgspec.msgpack.Decoder(Message).decode

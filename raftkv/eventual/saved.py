@@ -14,13 +14,16 @@ from typing import Final
 import msgspec
 
 from raftkv.errors import InvariantError
-from raftkv.eventual.operations import KEY_TTLS, decode_operation
+from raftkv.eventual.chunks import CHUNK_MARK, CHUNKED, decode_chunk
+from raftkv.eventual.merging import stage
+from raftkv.eventual.operations import decode_operation
 from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.states import SHARD_MARK, adopt, decode_state, state_of
 from raftkv.eventual.store import Store
 
-VERSION: Final = KEY_TTLS
+VERSION: Final = CHUNKED
 """The newest format. Entries and snapshots begin with :attr:`Store.format`."""
+_REPLAY_CELLS: Final = 10_000
 _LENGTH: Final = struct.Struct("<Q")
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(list[bytes]).decode
@@ -38,9 +41,13 @@ def replay(store: Store, entry: bytes) -> None:
         for record in _decode(entry[1:]):
             if record[:1] == SHARD_MARK:
                 adopt(store, decode_state(record[1:]))
+            elif record[:1] == CHUNK_MARK:
+                merge = stage(store, decode_chunk(record[1:]), _REPLAY_CELLS)
+                while merge is not None and merge.step():
+                    pass
             else:
                 store.receive(decode_operation(record))
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, ValueError) as error:
         raise InvariantError(f"an entry of the log of eventual databases cannot be read: {error}") from error
 
 

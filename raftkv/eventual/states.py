@@ -71,7 +71,7 @@ def merge(store: Store, shard: int, rows: Iterable[KeyRow], theirs: Vector) -> N
             continue
         try:
             # The peer has every operation on a quarantined key, so its row replaces what was dropped here.
-            _merge_row(store, view, row, mine if held is None else {}, theirs)
+            merge_row(store, view, row, mine if held is None else {}, theirs)
             if held is not None:
                 store.release(held)
         except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
@@ -81,7 +81,8 @@ def merge(store: Store, shard: int, rows: Iterable[KeyRow], theirs: Vector) -> N
         store.clock.meet(stamp)
 
 
-def _merge_row(store: Store, view: View, row: KeyRow, mine: Vector, theirs: Vector) -> None:
+def merge_row(store: Store, view: View, row: KeyRow, mine: Vector, theirs: Vector) -> None:
+    """Join one key at once."""
     number, key = row.database, row.key
     shard = shard_of(key)
     known = view.entries[shard].get(key)

@@ -6,11 +6,11 @@ operations, or as the state of whole shards; both come to the same.
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from xxhash import xxh3_128
 
@@ -69,6 +69,10 @@ class Store:
         """Keys that hold something only for those who have not heard that it is gone, by generation; the latest last."""
         self.pinned: OrderedDict[tuple[int, bytes], None] = OrderedDict()
         """Keys with tombstones that :meth:`bury` kept for an absent member."""
+        self.staged: dict[bytes, deque[Any]] = {}
+        """The chunks of incomplete transfers, by sender."""
+        self.observed: Callable[[int, bytes], Vector] | None = None
+        """Set during a stepwise merge: the part of ``seen`` that a key of a database reflects so far."""
         self._generation = 1
 
     def open(self, number: int) -> View:
@@ -151,7 +155,9 @@ class Store:
         change = Capture(view, key, mark, self.format, written=written, sums=before is not None, before=known)
         stamp = self.clock.next()  # later than the places of a list's new elements
         elements = mark.contents.get(LIST)
-        operation = change.commit(number, stamp, self.seen[shard_of(key)])
+        operation = change.commit(
+            number, stamp, self.observed(number, key) if self.observed else self.seen[shard_of(key)]
+        )
         if operation is None:
             return None
         for part in operation.parts:

@@ -44,6 +44,7 @@ from raftkv.commands.registry import Context
 from raftkv.consensus import aborts
 from raftkv.consensus.configuration import Configuration, Member, wrap
 from raftkv.errors import Position
+from raftkv.eventual.chunks import CHUNK_MARK, Chunk
 from raftkv.eventual.operations import encode
 from raftkv.eventual.runner import EventualRunner
 from raftkv.eventual.saved import dump, entry_of, load, replay
@@ -254,6 +255,7 @@ def write_eventual(path: Path) -> None:
     runner.run(Context(store.keyspace, 1, 0), [[b"FLUSHDB"]])
     runner.finish(1)
     records.insert(0, SHARD_MARK + encode(State(0, [], [])))
+    records.insert(0, CHUNK_MARK + encode(Chunk(bytes(6), 0, 0, [], [], [], [])))
     path.write_text(f"{entry_of(records).hex()}\n{snapshot.hex()}\n", encoding="ascii")
 
 

@@ -16,7 +16,7 @@ from raftkv.eventual.saved import dump
 from tests.simulation.eventual_model import check_against_model
 from tests.simulation.eventual_single_writer import COMMANDS, check_single_writer
 
-FORMATS = pytest.mark.parametrize("form", [1, 2])
+FORMATS = pytest.mark.parametrize("form", [1, 3])
 
 
 @FORMATS

@@ -108,6 +108,7 @@ def test_what_is_written_today_is_the_same(name, tmp_path):
         "batch-2",
         "batch-4",
         "eventual-2",
+        "eventual-3",
         "log-1",
         "log-2",
         "identity-1",

@@ -58,8 +58,8 @@ class Saved:
                 self.covered = self.writing
                 self.log.compact_to(self.covered)  # one entry stays: an empty log would count from 1 again
                 return True
-        elif self.store.withheld:
-            return False  # only the log has the writes to those keys
+        elif self.store.withheld or self.store.staged or self.store.observed:
+            return False  # only the log has the writes to quarantined keys, and the chunks of an unfinished full sync
         elif self.log.last_index > self.covered and self.log.bytes_on_disk > log_bytes_max:
             self.writing = self.log.last_index
             self.writer.start(self.writing, TERM, b"", lambda: dump(self.store))

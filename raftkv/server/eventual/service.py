@@ -28,8 +28,8 @@ from raftkv.errors import (
     RaftKVError,
     UnknownOutcomeError,
 )
+from raftkv.eventual.chunks import CHUNKED
 from raftkv.eventual.exchange import Exchange, Limits
-from raftkv.eventual.operations import KEY_TTLS
 from raftkv.eventual.retention import Stage
 from raftkv.eventual.runner import INTERRUPTED, EventualRunner
 from raftkv.eventual.saved import entry_of
@@ -312,9 +312,12 @@ class EventualDatabases:
             else:
                 self._run_group(alone, started)
 
-    def _context(self, database: int) -> Context:
+    def _raise_format(self) -> None:
         if self._machine.cluster_version >= V4:
-            self.store.format = KEY_TTLS
+            self.store.format = CHUNKED
+
+    def _context(self, database: int) -> Context:
+        self._raise_format()
         keyspace = self.store.keyspace
         keyspace.now_ms = self.store.clock.now_ms
         return Context(
@@ -458,6 +461,7 @@ class EventualDatabases:
     def _tell(self) -> None:
         """Tell the others what they lack, and go on with that as soon as they can take more."""
         now = self._clock.monotonic()
+        self._raise_format()
         self.exchange.step(now)
         wait_s = self.exchange.more_in_s(now)
         if wait_s is not None and self._telling is None:

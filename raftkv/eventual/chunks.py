@@ -1,0 +1,146 @@
+"""Sends the state of a shard in chunks of bounded size, while writes to it continue.
+
+The rows are a fuzzy snapshot: each key, and each element of a large value, is read at a different time. The chunks also
+carry every operation that the shard took meanwhile. Applying those in order to the rows gives the exact state at the
+time of the last chunk, because an operation sets or removes named writes and can be applied twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import msgspec
+
+from raftkv.eventual.cells import Cell
+from raftkv.eventual.contents import LIST
+from raftkv.eventual.entries import Entry
+from raftkv.eventual.feed import Feed
+from raftkv.eventual.operations import BIRTH, CellRow, KeyRow, encode
+from raftkv.eventual.rows import row_of
+from raftkv.eventual.shards import ShardNumber
+from raftkv.eventual.stamps import Stamp
+from raftkv.eventual.store import Store
+
+CHUNKED: Final = 3
+"""The first format whose log has chunks. Nodes that support only cluster version 3 can neither receive nor read them."""
+CHUNK_MARK: Final = b"C"
+"""Begins a chunk in the log."""
+CHUNK_BYTES: Final = 256 * 1024
+"""A row or a chunk ends when it is this long. A single string or element is never split."""
+
+
+class Chunk(msgspec.Struct, array_like=True, gc=False):
+    """One part of a transfer. The receiver merges nothing before it has the last one."""
+
+    sender: bytes
+    """The replica; it has at most one transfer to each member at a time."""
+    number: int
+    """Counts from 0 in each transfer."""
+    shard: ShardNumber
+    base: list[Stamp]
+    """The shard's version vector when the transfer began."""
+    rows: list[bytes]
+    """A large value takes consecutive rows, of which the first has its deadlines and births."""
+    operations: list[bytes]
+    vector: list[Stamp] | None = None
+    """In the last chunk only: the shard's version vector at that time."""
+
+
+decode_chunk: Final = msgspec.msgpack.Decoder(Chunk).decode
+
+
+def cell_count(mark: object) -> int:
+    """The number of cells of a key."""
+    return sum(len(one.marks) for one in mark.contents.values()) if isinstance(mark, Entry) else 1
+
+
+def scan(current: Callable[[], object], kind: int) -> Iterator[tuple[bytes, Cell]]:
+    """The cells of one kind of a key that may change between two of them; those of a list in order.
+
+    ``current`` returns the key's metadata. Elements that are added later may be missed, and removed ones may be empty.
+    """
+
+    def content() -> Any:
+        mark = current()
+        return mark.contents.get(kind) if isinstance(mark, Entry) else None
+
+    if (found := content()) is None:
+        return
+    if kind == LIST:  # looking up a place in a long list is slow
+        marks = found.marks.copy()
+        for place, value in zip(list(found.places), list(found), strict=True):
+            mark = marks[place]
+            yield place, mark if isinstance(mark, Cell) else Cell({mark: value}, {})
+        return
+    for element in list(found.marks):
+        if (found := content()) is None:
+            return
+        yield element, found.cell(element)
+
+
+class Export:
+    """One outgoing transfer. ``most`` bounds the cells and the operations of a chunk."""
+
+    def __init__(self, store: Store, feed: Feed, shard: int, most: int) -> None:
+        self.shard = shard
+        self.position = feed.head
+        """The next operation of the feed to look at. The transfer must start again if the feed drops it."""
+        self._store, self._feed, self._most = store, feed, most
+        self._base = list(store.seen[shard].values())
+        self._rows = self._read()
+        self._number = 0
+
+    def next(self) -> Chunk:
+        """The next chunk. It must not be sent if the shard is withheld after this call."""
+        chunk = Chunk(self._store.clock.replica, self._number, self.shard, self._base, [], [])
+        self._number += 1
+        size = cells = 0
+        for shard, _, raw in self._feed.since(self.position):
+            if len(chunk.operations) >= self._most or size >= CHUNK_BYTES:
+                return chunk
+            self.position += 1
+            if shard == self.shard:
+                chunk.operations.append(raw)
+                size += len(raw)
+        for row, count in self._rows:
+            chunk.rows.append(row)
+            size, cells = size + len(row), cells + count
+            if cells >= self._most or size >= CHUNK_BYTES:
+                return chunk
+        chunk.vector = list(self._store.seen[self.shard].values())
+        return chunk
+
+    def _read(self) -> Iterator[tuple[bytes, int]]:
+        """Encoded rows, each with its number of cells."""
+        for number, view in list(self._store.views.items()):
+            for key in list(view.entries[self.shard]):
+                mark = view.entries[self.shard].get(key)
+                try:
+                    if isinstance(mark, Entry) and cell_count(mark) > 1:
+                        yield from self._split(number, key, mark)
+                    elif mark is not None:
+                        yield encode(row_of(number, view, key, mark)), 1
+                except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+                    self._store.quarantine(number, key, error)
+
+    def _split(self, number: int, key: bytes, entry: Entry) -> Iterator[tuple[bytes, int]]:
+        view = self._store.views[number]
+        row = KeyRow(number, key, [], [(stamp, *one) for stamp, one in entry.deadlines.items()])
+        if entry.births:
+            row.parts.append((BIRTH, [entry.birth_cell().row(b"")]))
+        count = size = 0
+        # A string comes first, before any pause: later it may be stored without an entry.
+        for kind in sorted(entry.contents):
+            cells: list[CellRow] = []
+            for element, cell in scan(lambda: view.entries[self.shard].get(key), kind):
+                if not cells:
+                    row.parts.append((kind, cells))
+                cells.append(cell.row(element))
+                count += 1
+                size += len(element) + sum(len(one) for one in cell.writes.values() if isinstance(one, bytes))
+                if count >= self._most or size >= CHUNK_BYTES:
+                    yield encode(row), count
+                    row, cells, count, size = KeyRow(number, key, []), [], 0, 0
+        if count:
+            yield encode(row), count

@@ -1,0 +1,205 @@
+"""Merges a shard that arrived in chunks, in steps between which clients are served.
+
+In the log and in the version vector the merge is atomic: it happens at the last chunk. In memory, the keys switch to
+their merged value one at a time, and each at once, so a client never sees half a value. A large value is built beside
+the one in use. A local write to a key that has not switched counts as concurrent with the transfer, and is applied again
+to the merged value. The caller must hold back the operations of other members until the merge has finished.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from heapq import merge as merge_sorted
+from itertools import chain, groupby, islice
+from operator import attrgetter, itemgetter
+from typing import TypeAlias
+
+from raftkv.eventual.cells import Cell
+from raftkv.eventual.chunks import Chunk, cell_count, scan
+from raftkv.eventual.contents import LIST
+from raftkv.eventual.entries import Entry
+from raftkv.eventual.operations import BIRTH, KeyRow, Operation, Told, decode_operation, decode_row
+from raftkv.eventual.rows import merge_entry
+from raftkv.eventual.shards import shard_of
+from raftkv.eventual.stamps import Stamp, Vector, contains, covers, join, replica_of
+from raftkv.eventual.states import merge_row
+from raftkv.eventual.store import Store
+
+Work: TypeAlias = Iterator[int]
+"""Yields the number of cells handled, wherever it may pause."""
+
+
+def _vector(stamps: Iterable[Stamp]) -> Vector:
+    return {replica_of(stamp): stamp for stamp in stamps}
+
+
+def stage(store: Store, chunk: Chunk, most: int) -> Merge | None:
+    """Keep a chunk, and return the merge if it is the last. Raises ValueError if an earlier one is missing."""
+    if not chunk.number:
+        store.staged[chunk.sender] = deque()
+    if len(store.staged.get(chunk.sender, ())) != chunk.number:
+        raise ValueError(f"chunk {chunk.number} of shard {chunk.shard} is out of order")
+    store.staged[chunk.sender].append(chunk)
+    return None if chunk.vector is None else Merge(store, store.staged.pop(chunk.sender), most)
+
+
+class Merge:
+    """Call :meth:`step` until it returns False, and pass every local operation to :meth:`note` meanwhile."""
+
+    def __init__(self, store: Store, chunks: deque[Chunk], most: int) -> None:
+        last = chunks[-1]
+        self.shard = last.shard
+        self._store, self._most = store, most
+        self._mine, self._base, self._theirs = (
+            dict(store.seen[self.shard]),
+            _vector(last.base),
+            _vector(last.vector or ()),
+        )
+        self._sent: dict[tuple[int, bytes], list[Operation]] = {}
+        self._local: dict[tuple[int, bytes], list[Operation]] = {}
+        self._flushes: list[Operation] = []
+        self._switched: set[tuple[int, bytes]] = set()
+        self._work = self._run(chunks)
+        join(store.seen[self.shard], self._theirs.values())
+        for stamp in self._theirs.values():
+            store.clock.meet(stamp)
+        store.observed = self._observed
+
+    def step(self) -> bool:
+        """Do a bounded amount of work. True if more remains."""
+        done = 0
+        try:
+            while done < self._most:
+                done += next(self._work)
+        except StopIteration:
+            return False
+        finally:
+            if done < self._most:
+                self._store.observed = None
+        return True
+
+    def note(self, told: list[Told]) -> None:
+        """Remember local operations on keys that have not switched yet."""
+        for shard, _, raw in told:
+            if shard == self.shard:
+                self._file(decode_operation(raw), self._local)
+
+    def _file(self, operation: Operation, by_key: dict[tuple[int, bytes], list[Operation]]) -> None:
+        if operation.shard >= 0:
+            self._flushes.append(operation)
+        elif (operation.database, operation.key) not in self._switched:
+            by_key.setdefault((operation.database, operation.key), []).append(operation)
+
+    def _observed(self, number: int, key: bytes) -> Vector:
+        """What a local delete may remove: not the writes that are still waiting to be merged into the key."""
+        seen, replica = self._store.seen[shard_of(key)], self._store.clock.replica
+        if shard_of(key) != self.shard or (number, key) in self._switched:
+            return seen
+        return self._mine | ({replica: seen[replica]} if replica in seen else {})
+
+    def _run(self, chunks: deque[Chunk]) -> Work:
+        for chunk in chunks:
+            for raw in chunk.operations:
+                self._file(decode_operation(raw), self._sent)
+                yield 1
+        rows = (decode_row(raw) for _ in range(len(chunks)) for raw in chunks.popleft().rows)
+        for (number, key), pieces in groupby(rows, attrgetter("database", "key")):
+            yield from self._merge_key(number, key, pieces)
+        for number, key in chain(list(self._sent), self._keys_here()):
+            if (number, key) not in self._switched:
+                yield from self._merge_key(number, key, iter([KeyRow(number, key, [])]))
+            yield 1
+
+    def _keys_here(self) -> Iterator[tuple[int, bytes]]:
+        for number, view in list(self._store.views.items()):
+            for key in [*view.entries[self.shard], *(one for one in view.quarantined if shard_of(one) == self.shard)]:
+                yield number, key
+
+    def _merge_key(self, number: int, key: bytes, pieces: Iterator[KeyRow]) -> Work:
+        store, name = self._store, (number, key)
+        view = store.open(number)
+        held, sent = view.quarantined.get(key), self._sent.pop(name, [])
+        first = list(islice(pieces, 2))
+        cost = sum(len(cells) for row in first for _, cells in row.parts) + cell_count(
+            view.entries[self.shard].get(key)
+        )
+        # The peer's state replaces a quarantined key if it has every operation on it.
+        if held is None or contains(self._theirs, held.vector):
+            mine = self._mine if held is None else {}
+            missing = [one for one in sent if not covers(mine, one.stamp)]
+            try:
+                if len(first) > 1 or cost > self._most or missing or name in self._local or self._flushes:
+                    yield from self._rebuild(first[0], chain(first, pieces), mine, missing)
+                else:
+                    merge_row(store, view, first[0], mine, self._base)
+                if held is not None and view.quarantined.get(key) is held:
+                    store.release(held)
+            except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+                store.quarantine(number, key, error)
+        if (held := view.quarantined.get(key)) is not None:
+            for row in chain(first, pieces):
+                held.note_row(row, self._theirs)
+            for operation in sent:
+                held.note_operation(operation)
+        self._switched.add(name)
+        self._local.pop(name, None)
+        yield min(cost, self._most)
+
+    def _rebuild(self, head: KeyRow, pieces: Iterator[KeyRow], mine: Vector, missing: list[Operation]) -> Work:
+        """Build the merged value beside the one in use, and switch to it."""
+        store, number, key = self._store, head.database, head.key
+        view = store.views[number]
+        held, live, built = view.quarantined.get(key), store.opened(view, key, self.shard), Entry()
+        built.births, built.deadlines = live.births, dict(live.deadlines)
+        births = [part for part in head.parts if part[0] == BIRTH]
+        merge_entry(built, KeyRow(number, key, births, head.deadlines), mine, self._base, view.home)
+        parts = (part for row in pieces for part in row.parts if part[0] != BIRTH)
+        received = (
+            (kind, ((one.element, Cell.of(one)) for _, cells in same for one in cells))
+            for kind, same in groupby(parts, itemgetter(0))
+        )
+        tombstones = False
+        for kind, cells in chain(received, ((kind, iter(())) for kind in list(live.contents))):
+            if kind in built.contents:
+                continue
+            content = built.content(kind, view.home, key)
+            for pair in self._pairs(number, key, kind, cells, content.marks):
+                if pair is not None:
+                    element, ours, theirs = pair
+                    cell = Cell(dict(ours.writes), dict(ours.sums))
+                    cell.merge(theirs, mine, self._base)
+                    content.put(element, cell)
+                    tombstones = tombstones or not all(one.alive for one in cell.sums.values())
+                yield 1
+        for operation in chain(missing, self._local.setdefault((number, key), [])):  # the latter may grow meanwhile
+            built.apply(operation, view.home)
+            tombstones = tombstones or operation.cuts
+            yield 1
+        for flush in self._flushes:
+            if flush.database == number:
+                built.wipe(_vector(flush.context))
+        if view.quarantined.get(key) in (None, held):
+            store.settle(number, view, key, built, cut=tombstones)
+
+    def _pairs(
+        self, number: int, key: bytes, kind: int, received: Iterator[tuple[bytes, Cell]], merged: dict[bytes, object]
+    ) -> Iterator[tuple[bytes, Cell, Cell] | None]:
+        """Each element of either side, with the local and the received cell; None for one that is merged already."""
+        view, empty = self._store.views[number], Cell({}, {})
+
+        def current() -> Entry:
+            return self._store.opened(view, key, self.shard)
+
+        if kind == LIST:  # in order, so that each element is appended
+            ours = ((place, 0, cell) for place, cell in scan(current, kind))
+            theirs = ((place, 1, cell) for place, cell in received)
+            for place, same in groupby(merge_sorted(ours, theirs), itemgetter(0)):
+                sides = {side: cell for _, side, cell in same}
+                yield place, sides.get(0, empty), sides.get(1, empty)
+            return
+        for element, cell in received:
+            content = current().contents.get(kind)
+            yield element, empty if content is None else content.cell(element), cell
+        for element, cell in scan(current, kind):
+            yield None if element in merged else (element, cell, empty)
