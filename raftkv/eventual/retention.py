@@ -65,7 +65,7 @@ class Retention:
         """Free bytes below ``maxmemory``; None without a limit."""
         self._store = store
         self._budget_bytes, self._grace_s, self._away_s = budget_bytes, grace_s, away_s
-        self._started_ms = max(store.clock.wall_ms(), store.clock.time >> COUNT_BITS)
+        self._started_ms = self._peek_ms()
         self._generations: deque[tuple[int, int]] = deque()
         """Pairs of a feed position and the generation of tombstones that ended there."""
         self._expired: OrderedDict[tuple[int, bytes], int] = OrderedDict()
@@ -91,6 +91,10 @@ class Retention:
     def _pinned_bytes(self) -> int:
         return len(self._store.pinned) * TOMBSTONE_BYTES + self._expired_bytes
 
+    def _peek_ms(self) -> int:
+        """The hybrid clock's time, without advancing it."""
+        return max(self._store.clock.wall_ms(), self._store.clock.time >> COUNT_BITS)
+
     # ------------------------------------------------------------ members
     def set_members(self, names: Iterable[str], now: float) -> None:
         """Track these members, and release what was kept for others."""
@@ -100,7 +104,7 @@ class Retention:
 
     def note_contact(self, name: str) -> None:
         """Record that a member may have everything that this node has now."""
-        self.members[name].contact_ms = self._store.clock.now_ms
+        self.members[name].contact_ms = self._peek_ms()
 
     def note_caught_up(self, name: str, clock_ms: int, absent: Mapping[str, int], now: float) -> Stage:
         """Record that a member has sent everything up to ``clock_ms``, and return its previous stage.
