@@ -13,12 +13,14 @@ Method
 
 What keeps it small
     * a read that matches takes effect as soon as it can: it changes nothing;
-    * of unknown operations that are alike only the first may be the next: they are interchangeable;
+    * of unknown operations with the same action and argument, only the first may be the next: they are interchangeable;
     * of two configurations that differ only in that one has used more unknown operations, the other is enough;
     * an unknown write whose value nobody read is left out: an order with it is also one without it;
     * lists: every read must be a beginning of the longest one, which gives each value its place; with places known the
-      state is a length, and there is next to nothing to search;
+      state is a length, and there is next to nothing to search (if a value is appended twice, the state is the list);
     * counters that are only added to: replies give the order in the same way.
+
+tests/unit/test_checker_oracle.py compares these rules with a brute-force search.
 
 A value that expires has a time from which it may be gone, and one from which it must be (EARLY_S and LATE_S say what
 clocks that differ may do). Between the two the search tries both; a value that was seen gone has no way back.
@@ -30,17 +32,22 @@ CONFIGURATIONS_MAX the key is *undecided*, which is no acquittal: use more keys.
 from __future__ import annotations
 
 import heapq
+import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from chaos.history import NEVER, Operation
+from chaos.signatures import SIGNATURES, frozen, mismatch
 
 CONFIGURATIONS_MAX: Final = 200_000
 """Configurations looked at to explain one reply; beyond that the key is undecided."""
 _COMPARISONS: Final = 100
 """So many cost as much as to look at one."""
+_ELEMENTS: Final = 10
+"""A state with this many elements counts as one more configuration, which bounds the memory of a search over lists."""
+OUT_OF_TIME: Final = "the time limit was reached"
 
 EARLY_S: Final = 0.25
 """A value may be gone so much before its time to live is over: as the clocks of two leaders."""
@@ -83,12 +90,12 @@ class Verdict:
     keys: int
     violations: tuple[Violation, ...]
     undecided: tuple[str, ...]
-    """Keys that were too hard to judge."""
+    """Keys that could not be checked."""
 
     @property
     def linearizable(self) -> bool:
-        """Every key was judged, and none has a violation."""
-        return not self.violations and not self.undecided
+        """There is something to check, every key was checked, and none has a violation."""
+        return self.operations > 0 and not self.violations and not self.undecided
 
     def __str__(self) -> str:
         head = f"{self.operations} operations on {self.keys} keys: "
@@ -99,7 +106,7 @@ class Verdict:
 
 
 class UndecidedError(Exception):
-    """The search for an explanation grew beyond its bound."""
+    """A key could not be checked; the message says why."""
 
 
 @dataclass(slots=True)
@@ -109,35 +116,71 @@ class _Task:
     operation: Operation
     step: Step
     alike: Hashable = None
-    """Unknown operations with the same value here are interchangeable; None: like no other."""
+    """If set, unknown operations with the same value here are interchangeable although their arguments differ."""
     reads: bool = False
+
+
+def _group(task: _Task) -> Hashable:
+    """Unknown operations of one group have the same effect on every state, so their order does not matter."""
+    one = task.operation
+    if task.alike is not None:
+        return task.alike
+    # The earliest expiry of a value depends on when the operation was invoked.
+    return one.action, frozen(one.argument), one.invoked if one.model == "expiring" else None
 
 
 def check(operations: Iterable[Operation]) -> Verdict:
     """Judge a history. Raises ValueError when a key is used as two kinds of thing."""
+    operations = list(operations)
     by_key: defaultdict[str, list[Operation]] = defaultdict(list)
-    count = 0
     for one in operations:
         by_key[one.key].append(one)
-        count += 1
     violations: list[Violation] = []
     undecided: list[str] = []
     for key, history in sorted(by_key.items()):
         try:
+            require_understood(history)
             violations += check_key(key, history)
         except UndecidedError:
             undecided.append(key)
-    return Verdict(count, len(by_key), tuple(violations), tuple(undecided))
+    if not any(map(observes, operations)):
+        undecided = sorted(by_key)
+    return Verdict(len(operations), len(by_key), tuple(violations), tuple(undecided))
 
 
-def check_key(key: str, history: Sequence[Operation]) -> list[Violation]:
-    """Judge the operations on one key. Raises UndecidedError beyond CONFIGURATIONS_MAX."""
+def require_understood(history: Iterable[Operation]) -> None:
+    """Raise UndecidedError unless every operation matches its signature."""
+    for one in history:
+        problem = mismatch(one.model, one.action, one.argument, is_reply=False)
+        if one.outcome == "ok":
+            problem = problem or mismatch(one.model, one.action, one.result, is_reply=True)
+        elif one.outcome not in {"fail", "info"}:
+            problem = f"the outcome is {one.outcome!r}"
+        if problem:
+            raise UndecidedError(f"an operation of process {one.process} was not understood: {problem}")
+
+
+def observes(one: Operation) -> bool:
+    """Return whether an operation reveals any state, so that it could contradict the others."""
+    signature = SIGNATURES.get(one.model, {}).get(one.action)
+    if one.outcome != "ok" or signature is None or not signature.observes:
+        return False
+    return bool(one.result) if one.action == "change" else one.action != "append" or one.result is not None
+
+
+def check_key(key: str, history: Sequence[Operation], until: float = NEVER) -> list[Violation]:
+    """Check the operations on one key, which must match their signatures.
+
+    Raises UndecidedError beyond CONFIGURATIONS_MAX, or when ``time.monotonic()`` passes ``until``.
+    """
     models = {one.model for one in history}
     if len(models) > 1:
         raise ValueError(f"key {key!r} is used as {' and '.join(sorted(models))}")
     took_part = [one for one in history if one.outcome != "fail" and (one.outcome == "ok" or one.action != "read")]
     model = models.pop()
     if model == "list":
+        if has_duplicates(one.argument for one in took_part if one.action == "append"):
+            return check_sequence(key, took_part, (), until)
         found, tasks = _list_tasks(key, history, took_part)
         if found:
             return found
@@ -146,60 +189,100 @@ def check_key(key: str, history: Sequence[Operation]) -> list[Violation]:
         tasks, initial = [_counter_task(one) for one in took_part], 0
     elif model == "expiring":
         tasks, initial = [_expiring_task(one) for one in took_part], None
-    else:
+    elif model == "register":
         tasks, initial = _register_tasks(took_part), None
-    unexplained = _search(tasks, initial)
+    else:
+        raise UndecidedError(f"the linearizability checker has no model for a {model}")
+    return _violations(key, _search(tasks, initial, until))
+
+
+def check_sequence(key: str, history: Sequence[Operation], initial: Sequence[Any], until: float) -> list[Violation]:
+    """Check a list or a queue with its whole content as the state: slow, but it assumes nothing about the values."""
+    tasks = [
+        _sequence_task(one)
+        for one in history
+        if one.outcome == "ok" or (one.outcome == "info" and one.action != "read")
+    ]
+    return _violations(key, _search(tasks, frozen(list(initial)), until))
+
+
+def has_duplicates(values: Iterable[Any]) -> bool:
+    """Return whether any value occurs twice."""
+    hashable = list(map(frozen, values))
+    return len(set(hashable)) < len(hashable)
+
+
+def _violations(key: str, unexplained: Operation | None) -> list[Violation]:
     if unexplained is None:
         return []
-    return [Violation(key, f"no order of the operations on this {model} explains a reply", (unexplained,))]
+    reason = f"no order of the operations on this {unexplained.model} explains a reply"
+    return [Violation(key, reason, (unexplained,))]
 
 
 # ---------------------------------------------------------------- models
 def _register_tasks(history: Sequence[Operation]) -> list[_Task]:
-    read = {_frozen(one.result) for one in history if one.action == "read"}
-    read |= {_frozen(one.argument[0]) for one in history if one.action == "change"}
+    read = {frozen(one.result) for one in history if one.action == "read"}
+    read |= {frozen(one.argument[0]) for one in history if one.action == "change"}
     tasks = []
     for one in history:
         if one.action == "read":
-            tasks.append(_Task(one, _expect(_frozen(one.result)), reads=True))
+            tasks.append(_Task(one, _expect(frozen(one.result)), reads=True))
         elif one.action == "change":
-            old, new = map(_frozen, one.argument)
+            old, new = map(frozen, one.argument)
             if one.outcome == "ok" and not one.result:
-                continue  # somebody else was between its look and its write, which says nothing about either moment
+                continue  # WATCH also aborts when the value is the expected one, so this says nothing about the state
             if one.outcome == "ok" or new in read:
-                tasks.append(_Task(one, _move(old, new), alike=new))
-        elif one.outcome == "ok":
-            tasks.append(_Task(one, _become(_frozen(one.argument))))
-        elif _frozen(one.argument) in read:
-            tasks.append(_Task(one, _become(_frozen(one.argument)), alike=_frozen(one.argument)))
+                tasks.append(_Task(one, _move(old, new)))
+        elif one.outcome == "ok" or frozen(one.argument) in read:
+            tasks.append(_Task(one, _become(frozen(one.argument))))
     return tasks
 
 
-def _expiring_task(one: Operation) -> _Task:
-    """The state is None or a :class:`_Life`."""
+def _sequence_task(one: Operation) -> _Task:
+    """The state is a tuple of the elements."""
+    known, argument, result = one.outcome == "ok", frozen(one.argument), frozen(one.result)
     if one.action == "read":
-        wanted = _frozen(one.result)
-        return _Task(one, lambda state: state if _value(_found(state, one)) == wanted else _IMPOSSIBLE, reads=True)
+        return _Task(one, _expect(result), reads=True)
+    if one.action == "drain":
+        return _Task(one, _move(result, ()) if known else _become(()))
+    if one.action == "pop":
+        head = () if result is None else (result,)
+        return _Task(one, lambda state: state[1:] if not known or state[:1] == head else _IMPOSSIBLE)
+    length = one.result if known and one.action == "append" else None
+    return _Task(one, lambda state: (*state, argument) if length in {None, len(state) + 1} else _IMPOSSIBLE)
+
+
+def _expiring_task(one: Operation) -> _Task:
+    """The state is None or a :class:`_Life`. The search expires it; no operation can find it after its latest time."""
+    if one.action == "read":
+        wanted = frozen(one.result)
+        return _Task(
+            one,
+            lambda state: state if _value(state) == wanted and not _overdue(state, one) else _IMPOSSIBLE,
+            reads=True,
+        )
     value, ttl_ms = one.argument if one.action in {"write", "replace"} else (None, one.argument)
-    ttl_s = ttl_ms / 1000 if ttl_ms else NEVER
+    ttl_s = ttl_ms / 1000 if one.action != "keep" and ttl_ms else NEVER
     earliest, latest = one.invoked + ttl_s - EARLY_S, one.completed + ttl_s + LATE_S
 
     def step(state: _Life | None) -> Any:
         if one.action == "write":
-            return _Life(_frozen(value), earliest, latest)
-        found = _found(state, one)
+            return _Life(frozen(value), earliest, latest)
+        if _overdue(state, one):
+            return _IMPOSSIBLE
+        found = state
         if one.action == "keep" and found is not None and found.earliest == NEVER:
             found = None  # PERSIST has nothing to do for what lives for ever, and says so
         if one.outcome == "ok" and one.result != (found is not None):
             return _IMPOSSIBLE
-        return state if found is None else _Life(found.value if value is None else _frozen(value), earliest, latest)
+        return state if found is None else _Life(found.value if value is None else frozen(value), earliest, latest)
 
     return _Task(one, step)
 
 
-def _found(state: _Life | None, one: Operation) -> _Life | None:
-    """What there can still be for an operation that began when it did."""
-    return None if state is None or one.invoked > state.latest else state
+def _overdue(state: _Life | None, one: Operation) -> bool:
+    """Whether the value must have expired before the operation began."""
+    return state is not None and one.invoked > state.latest
 
 
 def _value(life: _Life | None) -> Hashable:
@@ -212,7 +295,7 @@ def _counter_task(one: Operation) -> _Task:
     amount = int(one.argument)
     if one.outcome == "ok":
         return _Task(one, _move(int(one.result) - amount, int(one.result)))
-    return _Task(one, lambda state: state + amount, alike=amount)
+    return _Task(one, lambda state: state + amount)
 
 
 def _list_tasks(
@@ -221,27 +304,28 @@ def _list_tasks(
     """Tasks whose state is the list's length, once every value has its place; or why it cannot have one."""
     reads = [one for one in took_part if one.action == "read"]
     longest = max(reads, key=lambda one: len(one.result), default=None)
-    order = [] if longest is None else [_frozen(value) for value in longest.result]
+    order = [] if longest is None else [frozen(value) for value in longest.result]
     found = _strange_values(key, history, order, longest)
     for one in reads:
-        if [_frozen(value) for value in one.result] != order[: len(one.result)] and longest is not None:
+        if [frozen(value) for value in one.result] != order[: len(one.result)] and longest is not None:
             found.append(Violation(key, "one read is no beginning of another: lost or reordered", (one, longest)))
     place = {value: number for number, value in enumerate(order, 1)}
+    needed_beyond = _needed_beyond(took_part, len(order))
     tasks = []
     for one in took_part:
         if one.action == "read":
             tasks.append(_Task(one, _expect(len(one.result)), reads=True))
             continue
-        at = place.get(_frozen(one.argument))
+        at = place.get(frozen(one.argument))
         if one.outcome == "ok" and one.result is not None:
             length = int(one.result)
             if longest is not None and at != length and (at is not None or length <= len(order)):
                 reason = f"appended at {length}, but its value is read {f'at {at}' if at else 'nowhere'}"
                 found.append(Violation(key, reason, (one, longest)))
             at = length
-        elif one.outcome == "info" and at is None and not _needed_beyond(took_part, len(order)):
+        elif one.outcome == "info" and at is None and not needed_beyond:
             continue  # nothing shows it, and nothing follows that would need it
-        tasks.append(_Task(one, _move(at - 1, at)) if at else _Task(one, _beyond(len(order)), alike="anywhere"))
+        tasks.append(_Task(one, _beyond(len(order)), alike="unread") if at is None else _Task(one, _move(at - 1, at)))
     return found, tasks
 
 
@@ -257,7 +341,8 @@ def _strange_values(
     if longest is None:
         return []
     found = []
-    appends = {_frozen(one.argument): one for one in history if one.action == "append"}
+    failed_first = sorted(history, key=lambda one: one.outcome != "fail")  # a retry replaces the attempt that failed
+    appends = {frozen(one.argument): one for one in failed_first if one.action == "append"}
     seen: set[Hashable] = set()
     for value in order:
         one = appends.get(value)
@@ -287,14 +372,6 @@ def _beyond(length: int) -> Step:
     return lambda state: state + 1 if state >= length else _IMPOSSIBLE
 
 
-def _frozen(value: Any) -> Hashable:
-    """``value`` as something that can be in a set: JSON's lists become tuples."""
-    if isinstance(value, list | tuple):
-        return tuple(map(_frozen, value))
-    hashable: Hashable = value
-    return hashable
-
-
 # ---------------------------------------------------------------- search
 _Configuration: TypeAlias = tuple[Any, int]
 """State, and a bit for each operation under way that has taken effect."""
@@ -322,7 +399,7 @@ class _UnderWay:
             self.reads[bit] = task
         elif task.operation.completed == NEVER:
             self.unknown_bits |= bit
-            self.unknown[task.alike if task.alike is not None else ("single", bit)].append((bit, task))
+            self.unknown[_group(task)].append((bit, task))
         else:
             self.known[bit] = task
         return bit
@@ -350,10 +427,10 @@ class _UnderWay:
         return found
 
 
-def _search(tasks: Sequence[_Task], initial: Any) -> Operation | None:
+def _search(tasks: Sequence[_Task], initial: Any, until: float) -> Operation | None:
     """The first operation, in the order of their ends, that no configuration explains; None if all are explained.
 
-    Raises UndecidedError beyond CONFIGURATIONS_MAX.
+    Raises UndecidedError beyond CONFIGURATIONS_MAX or ``until``.
     """
     events: list[tuple[float, int, int]] = []
     for number, task in enumerate(tasks):
@@ -364,18 +441,20 @@ def _search(tasks: Sequence[_Task], initial: Any) -> Operation | None:
     under_way = _UnderWay()
     bits: dict[int, int] = {}
     configurations: set[_Configuration] = {(initial, 0)}
-    for time, is_end, number in events:
+    for now, is_end, number in events:
         if not is_end:
             bits[number] = under_way.add(tasks[number])
             continue
-        configurations = _having(configurations, under_way, bits[number], time)
+        configurations = _having(configurations, under_way, bits[number], now, until)
         if not configurations:
             return tasks[number].operation
         under_way.remove(bits.pop(number))
     return None
 
 
-def _having(configurations: set[_Configuration], under_way: _UnderWay, bit: int, now: float) -> set[_Configuration]:
+def _having(
+    configurations: set[_Configuration], under_way: _UnderWay, bit: int, now: float, until: float
+) -> set[_Configuration]:
     """The configurations, and those that follow from them until ``now``, in which ``bit`` has taken effect; without the
     bit.
     """
@@ -394,9 +473,11 @@ def _having(configurations: set[_Configuration], under_way: _UnderWay, bit: int,
             if any(way & used == way for way in ways):
                 continue
             ways.append(used)
-            looks += 1
+            looks += 1 + (len(state) // _ELEMENTS if type(state) is tuple else 0)
             if looks > CONFIGURATIONS_MAX:
-                raise UndecidedError
+                raise UndecidedError("too many concurrent or unknown operations to search; use more keys")
+            if time.monotonic() > until:
+                raise UndecidedError(OUT_OF_TIME)
             if done & bit:
                 kept.add((state, done ^ bit))
                 continue

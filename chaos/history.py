@@ -19,11 +19,15 @@ import json
 import math
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Literal, Self, TextIO, TypeAlias
+
+from chaos.signatures import excerpt, mismatch, not_one_of
+from raftkv.saved_text import encoding_of
 
 Model: TypeAlias = Literal[
     "register",
@@ -42,10 +46,10 @@ Model: TypeAlias = Literal[
 ]
 Action: TypeAlias = Literal[
     "read", "write", "change", "add", "remove", "append", "replace", "prolong", "keep", "push", "pop", "transfer", "enter",
-    "leave", "take",
+    "leave", "take", "drain",
 ]  # fmt: skip
 """register: read, write(value), change([old, new]) -> whether it was the old one. counter: read, add(amount) -> new value.
-list: read, append(value) -> new length. set: read, add(value). queue: push(value), pop -> value; read, when all is over.
+list: read, append(value) -> new length. set: read, add(value). queue: push(value), pop -> value, drain -> values; read.
 
 expiring, a register with a time to live: read, write([value, ms]), and what works only while there is a value, and says
 whether there was: replace([value, ms]), prolong(ms), keep, which lets it live for ever. 0 ms: for ever, too.
@@ -60,6 +64,8 @@ Outcome: TypeAlias = Literal["ok", "fail", "info"]
 EVENTS_MAX: Final = 4_000_000
 """Events of one history in memory; recording one more raises OverflowError."""
 _FIELDS: Final = ("time", "process", "type", "model", "action", "key", "value")
+EVENT_TYPES: Final = ("invoke", "ok", "fail", "info")
+_TIME_MAX: Final = 1e300
 NEVER: Final = math.inf
 """When an operation of unknown outcome ended: it may take effect at any later time."""
 
@@ -168,45 +174,127 @@ class Recorder:
                 self._file = None
 
 
-def load(path: Path) -> list[Operation]:
-    """The operations of a history on disk. Raises ValueError, with the line, when it is none."""
-    with path.open(encoding="utf-8-sig") as lines:
-        return pair(_event(number, line) for number, line in enumerate(lines, 1) if line.strip())
+def read_text(path: Path) -> str:
+    """Return the text of a history file in any encoding that editors use, with LF as its only line ending.
 
-
-def _event(number: int, line: str) -> dict[str, Any]:
+    Raises OSError, and ValueError with the line if the file is not text.
+    """
+    data = path.read_bytes()
+    encoding = encoding_of(data)
+    if encoding == "utf-8-sig" and data[:4].count(0) == 2:  # UTF-16 without a byte order mark
+        encoding = "utf-16-le" if data[0] else "utf-16-be"
     try:
-        event = json.loads(line)
-    except ValueError as error:
-        raise ValueError(f"line {number} is no JSON: {error}") from None
-    missing = [name for name in _FIELDS if not isinstance(event, dict) or name not in event]
-    if missing:
-        raise ValueError(f"line {number} is no event of a history: {', '.join(missing)} missing")
-    return dict(event)
+        text = data.decode(encoding)
+    except UnicodeDecodeError as error:
+        line = error.object[: error.start].decode(error.encoding, "replace").count("\n") + 1
+        raise ValueError(f"line {line}: not {error.encoding.upper()} text; decompress it or save it as UTF-8") from None
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def load(path: Path, *, strict: bool = False) -> list[Operation]:
+    """Return the operations of a history on disk. Raises OSError, and ValueError with line and field.
+
+    With ``strict``, models, actions and values must also match :mod:`chaos.signatures`.
+    """
+    return parse(read_text(path), strict=strict)
+
+
+def parse(text: str, *, strict: bool = False) -> list[Operation]:
+    """:func:`load` for text."""
+    return pair(_events(text, strict=strict))
+
+
+def _events(text: str, *, strict: bool) -> Iterator[dict[str, Any]]:
+    decode = json.JSONDecoder(object_pairs_hook=_object).decode
+    for number, raw in enumerate(text.split("\n"), 1):
+        line = raw.lstrip("\ufeff")  # concatenated files have several byte order marks
+        if not line or line.isspace():
+            continue
+        try:
+            event = decode(line)
+            _validate(event, strict=strict)
+        except json.JSONDecodeError as error:
+            raise ValueError(
+                f"line {number}, column {error.colno}: not JSON ({error.msg}); expected one event per line"
+            ) from None
+        except RecursionError:
+            raise ValueError(f"line {number}: nested too deeply") from None
+        except ValueError as error:
+            raise ValueError(f"line {number}: {error}") from None
+        event["line"] = number
+        yield event
+
+
+def _object(items: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields = dict(items)
+    if len(fields) < len(items):
+        raise ValueError(f"field {excerpt(Counter(name for name, _ in items).most_common(1)[0][0])} appears twice")
+    return fields
+
+
+def _validate(event: Any, *, strict: bool) -> None:
+    if not isinstance(event, dict):
+        raise ValueError(f"expected an object with the fields {', '.join(_FIELDS)}; found {excerpt(event)}")  # noqa: TRY004 -- bad input, not a caller's mistake
+    for name in _FIELDS:
+        if name not in event:
+            raise ValueError(f"field {name} is missing; an event has {', '.join(_FIELDS)}")
+    if not is_time(event["time"]):
+        raise ValueError(f"field time is {excerpt(event['time'])}; expected a number of seconds")
+    for name in ("process", "key"):
+        if type(event[name]) not in {int, str}:
+            raise ValueError(f"field {name} is {excerpt(event[name])}; expected an integer or a string")
+    for name in ("model", "action"):
+        if type(event[name]) is not str:
+            raise ValueError(f"field {name} is {excerpt(event[name])}; expected a string")
+    event["key"] = str(event["key"])
+    kind = event["type"]
+    if strict and kind in ("invoke", "ok"):
+        problem = mismatch(event["model"], event["action"], event["value"], is_reply=kind == "ok")
+        if problem:
+            raise ValueError(problem)
+
+
+def is_time(value: Any) -> bool:
+    """Return whether ``value`` is a finite number that can be a timestamp."""
+    return type(value) in {int, float} and -_TIME_MAX < value < _TIME_MAX
 
 
 def pair(events: Iterable[dict[str, Any]]) -> list[Operation]:
-    """Operations from events, in the order of invocation.
+    """Return the operations that these events make up, in the order of invocation.
 
-    Raises ValueError when a process asks twice at once, or something ends that was not begun.
+    Raises ValueError unless each process alternates between invocations and their completions, forwards in time.
     """
     operations: list[Operation | None] = []
     begun: dict[int, tuple[int, dict[str, Any]]] = {}
+    clocks: dict[int, float] = {}
     for event in events:
-        process = event["process"]
-        if event["type"] == "invoke":
+        process, kind = event["process"], event["type"]
+        if kind not in EVENT_TYPES:
+            raise _error(event, not_one_of("type", kind, EVENT_TYPES))
+        if event["time"] < clocks.get(process, -NEVER):
+            raise _error(event, f"field time goes back from {clocks[process]} for process {excerpt(process)}")
+        clocks[process] = event["time"]
+        if kind == "invoke":
             if process in begun:
-                raise ValueError(f"process {process} began another operation before the end of the last: {event}")
+                raise _error(event, f"process {excerpt(process)} began another operation before the end of the last")
             begun[process] = (len(operations), event)
             operations.append(None)
-        elif process not in begun:
-            raise ValueError(f"process {process} ended what it had not begun: {event}")
-        else:
-            place, invocation = begun.pop(process)
-            operations[place] = _operation(invocation, event)
+            continue
+        if process not in begun:
+            raise _error(event, f"process {excerpt(process)} completed an operation that it had not begun")
+        place, invocation = begun.pop(process)
+        for name in ("model", "action", "key"):
+            if event[name] != invocation[name]:
+                found, invoked = excerpt(event[name]), excerpt(invocation[name])
+                raise _error(event, f"field {name} is {found}, but the invocation has {invoked}")
+        operations[place] = _operation(invocation, event)
     for place, invocation in begun.values():
         operations[place] = _operation(invocation, {"type": "info", "value": "never ended"})
     return [one for one in operations if one is not None]
+
+
+def _error(event: dict[str, Any], problem: str) -> ValueError:
+    return ValueError(f"line {event['line']}: {problem}" if "line" in event else f"{problem}: {event}")
 
 
 def _operation(invocation: dict[str, Any], end: dict[str, Any]) -> Operation:

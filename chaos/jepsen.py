@@ -1,131 +1,217 @@
-"""Reads the histories of Jepsen (``history.edn``), so that our judges can give a second opinion.
+"""Reads Jepsen's histories (``history.edn``), so that our checkers can give a second opinion.
 
-It knows the workloads whose promise can be judged key by key: registers (``read``, ``write``, ``cas``), sets (``add``,
-``read``), queues (``enqueue``, ``dequeue``, ``drain``) and lists of one ``append`` or read a transaction. Values of
-``jepsen.independent`` have their key in front.
+It knows the workloads that can be checked key by key: registers (``read``, ``write``, ``cas``), sets (``add``, ``read``),
+queues (``enqueue``, ``dequeue``, ``drain``) and lists with one ``append`` or ``r`` per transaction. Values of
+``jepsen.independent`` have their key in front. Only the events of ``:process :nemesis`` are skipped; anything else that
+is not understood is an error.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any, Final, TypeAlias
 
 from chaos import edn
-from chaos.history import NEVER, Action, Model, Operation, Outcome
+from chaos.history import EVENT_TYPES, NEVER, Action, Model, Operation, is_time
+from chaos.signatures import excerpt, frozen, mismatch, not_one_of
 
 _ACTIONS: Final[dict[Model, dict[str, Action]]] = {
     "register": {"read": "read", "write": "write", "cas": "change"},
     "set": {"read": "read", "add": "add"},
-    "queue": {"enqueue": "push", "dequeue": "pop", "drain": "pop"},
+    "queue": {"enqueue": "push", "dequeue": "pop", "drain": "drain"},
     "list": {"r": "read", "append": "append"},
 }
+_SUPPORTED: Final = "read, write and cas; add and read; enqueue, dequeue and drain; txn with append and r"
+_READS: Final = frozenset({"read", "r", "dequeue", "drain"})
 _NANOSECONDS: Final = 1e9
 
 
-class _Event(NamedTuple):
-    """A line of the history."""
+@dataclass(slots=True)
+class _Event:
+    """An invocation or a completion by a client."""
 
-    place: int
-    type: str
-    process: Any
+    line: int
+    type: Any
+    process: int
     f: str
     value: Any
-    time: float
+    time: Any
+
+    def error(self, problem: str) -> ValueError:
+        return ValueError(f"line {self.line}: {problem}")
+
+
+_Pair: TypeAlias = tuple[_Event, _Event | None]
 
 
 def operations(text: str) -> list[Operation]:
-    """In the order of invocation. Raises ValueError for what is no history, or one that is not judged here."""
-    pairs = list(_pairs(_events(text)))
-    names = {invoked.f for invoked, _ in pairs}
-    model = next((name for name, actions in _ACTIONS.items() if names <= actions.keys()), None)
-    if names == {"txn"}:
-        model, pairs = "list", [_only_part(*pair) for pair in pairs]
-    if not names or model is None:
-        raise ValueError(
-            f"operations {', '.join(sorted(names)) or 'of clients are missing'}: judged are read, write and cas; add and "
-            "read; enqueue, dequeue and drain; txn with append and r"
-        )
-    if any(one.f == "add" for one, _ in pairs) and any(
-        end is not None and end.f == "read" and end.type == "ok" and isinstance(end.value, int) for _, end in pairs
-    ):
-        raise ValueError("this is a counter, whose increments do not say what they led to: it is not judged here")
-    keyed = model == "list" or _have_keys(invoked for invoked, _ in pairs)
-    found = [one for invoked, end in pairs for one in _operations(model, keyed, invoked, end)]
-    return sorted(found, key=lambda one: one.invoked)
+    """Return the operations in the order of invocation. Raises ValueError with line and field."""
+    events = list(_events(text))
+    if not events:
+        raise ValueError("operations of clients are missing")
+    _set_times(events)
+    pairs = _pairs(events)
+    if pairs[0][0].f == "txn":
+        for invoked, end in pairs:
+            _unwrap_transaction(invoked, end)
+    model = _model(pairs)
+    keyed = model == "list" or _have_keys([invoked for invoked, _ in pairs])
+    return [one for invoked, end in pairs for one in _operations(model, keyed, invoked, end)]
 
 
 def _events(text: str) -> Iterator[_Event]:
-    there = list(edn.values(text))
-    if len(there) == 1 and isinstance(there[0], list):
-        (there,) = there
-    for place, one in enumerate(there):
-        if not isinstance(one, dict) or "type" not in one or "process" not in one:
-            raise ValueError(f"entry {place + 1} is no operation of a Jepsen history: {one!r:.100}")
-        if isinstance(one["process"], int):  # all others are nemeses
-            time = one.get("time")
-            yield _Event(
-                place, one["type"], one["process"], str(one.get("f")), one.get("value"),
-                float(place) if time is None else time / _NANOSECONDS,
-            )  # fmt: skip
+    for line, one in edn.entries(text):
+        if not isinstance(one, dict):
+            raise ValueError(f"line {line}: expected a map with :process, :type, :f and :value; found {excerpt(one)}")  # noqa: TRY004 -- bad input, not a caller's mistake
+        if one.get("process") == "nemesis":
+            continue
+        try:
+            event = _Event(line, one["type"], one["process"], one["f"], one.get("value"), one.get("time"))
+        except KeyError as error:
+            raise ValueError(f"line {line}: field {error.args[0]} is missing") from None
+        if event.type not in EVENT_TYPES:
+            raise event.error(not_one_of("type", event.type, EVENT_TYPES))
+        if type(event.process) is not int:
+            raise event.error(f"field process is {excerpt(event.process)}; expected an integer or :nemesis")
+        if not isinstance(event.f, str):
+            raise event.error(f"field f is {excerpt(event.f)}; expected a keyword")
+        if event.time is not None and not is_time(event.time):
+            raise event.error(f"field time is {excerpt(event.time)}; expected a number of nanoseconds")
+        if "value" not in one and event.type == ("ok" if event.f in _READS else "invoke"):
+            raise event.error("field value is missing")
+        yield event
 
 
-def _pairs(events: Iterable[_Event]) -> Iterator[tuple[_Event, _Event | None]]:
-    """Invocations with their ends, if there are any."""
-    begun: dict[Any, _Event] = {}
+def _set_times(events: Sequence[_Event]) -> None:
+    """As in Knossos, the order of the events counts. Their timestamps are kept only if they tell the same order."""
+    times = [one.time / _NANOSECONDS for one in events if one.time is not None]
+    usable = len(times) == len(events) and all(before < after for before, after in pairwise(times))
+    for place, one in enumerate(events):
+        one.time = times[place] if usable else float(place + 1)
+
+
+def _pairs(events: Sequence[_Event]) -> list[_Pair]:
+    """Return each invocation with its completion, if it has one."""
+    pairs: list[_Pair] = []
+    begun: dict[int, int] = {}
     for one in events:
+        place = begun.pop(one.process, None)
         if one.type == "invoke":
-            if one.process in begun:
-                raise ValueError(f"entry {one.place + 1}: process {one.process} asks again before it was answered")
-            begun[one.process] = one
-        elif one.process in begun:
-            yield begun.pop(one.process), one
+            if place is not None:
+                line = pairs[place][0].line
+                raise one.error(f"process {one.process} has not completed the operation of line {line}")
+            begun[one.process] = len(pairs)
+            pairs.append((one, None))
+        elif place is None:
+            raise one.error(f"process {one.process} completes an operation that it has not begun")
         else:
-            raise ValueError(f"entry {one.place + 1}: process {one.process} ends what it has not begun")
-    yield from ((one, None) for one in begun.values())
+            invoked = pairs[place][0]
+            if one.f != invoked.f:
+                raise _differs("f", one, one.f, invoked, invoked.f)
+            pairs[place] = (invoked, one)
+    return pairs
 
 
-def _only_part(invoked: _Event, end: _Event | None) -> tuple[_Event, _Event | None]:
-    """A transaction of one part as that part, with its key in front."""
-    if not isinstance(invoked.value, list) or len(invoked.value) != 1:
-        raise ValueError(
-            f"entry {invoked.place + 1}: a transaction of several parts; Elle judges these, here it has to be one"
-        )
-    (name, key, argument) = invoked.value[0]
-    invoked = invoked._replace(f=str(name), value=[key, argument])
-    if end is not None:
-        end = end._replace(value=[key, end.value[0][2] if end.type == "ok" else None])
-    return invoked, end
+def _differs(field: str, end: _Event, found: Any, invoked: _Event, expected: Any) -> ValueError:
+    return end.error(
+        f"field {field} has {excerpt(found)}, but the invocation in line {invoked.line} has {excerpt(expected)}"
+    )
 
 
-def _have_keys(invocations: Iterable[_Event]) -> bool:
-    """A read asks for nothing, or for ``[key nil]``."""
-    reads = [one.value for one in invocations if one.f in {"read", "dequeue"}]
-    return bool(reads) and all(isinstance(one, list) and len(one) == 2 and one[1] is None for one in reads)
+def _unwrap_transaction(invoked: _Event, end: _Event | None) -> None:
+    """Turn a transaction of one micro-operation into that operation, with its key in front of the value."""
+    if invoked.f != "txn":
+        raise invoked.error(f"field f is {excerpt(invoked.f)} in a history of transactions")
+    for one in (invoked, end) if end is not None and end.type == "ok" else (invoked,):
+        if isinstance(one.value, list) and len(one.value) > 1:
+            raise one.error("field value has several micro-operations; Elle checks those, this checker needs one")
+        part = one.value[0] if isinstance(one.value, list) and one.value else None
+        if not isinstance(part, list) or len(part) != 3 or part[0] not in ("r", "append"):
+            raise one.error(f"field value is {excerpt(one.value)}; expected [[:r key list]] or [[:append key value]]")
+        one.f, one.value = part[0], part[1:]
+        if one.f != invoked.f:
+            raise _differs("value", one, one.f, invoked, invoked.f)
+
+
+def _model(pairs: Sequence[_Pair]) -> Model:
+    """Return the first model that has all the functions of the history."""
+    models = list(_ACTIONS)
+    for invoked, _ in pairs:
+        models = [name for name in models if invoked.f in _ACTIONS[name]]
+        if not models:
+            raise invoked.error(f"field f is {excerpt(invoked.f)}; a history may have one of these: {_SUPPORTED}")
+    return models[0]
+
+
+def _is_pair(value: Any) -> bool:
+    return type(value) is list and len(value) == 2
+
+
+def _have_keys(invocations: Sequence[_Event]) -> bool:
+    """Return whether values are ``[key value]``: a read then asks for ``[key nil]``, a cas for ``[key [old new]]``."""
+    reads = [one for one in invocations if one.f in _READS]
+    if any(_is_pair(one.value) and one.value[1] is None for one in reads):
+        return True
+    if not all(_is_pair(one.value) for one in invocations):
+        return False
+    changes = [one.value for one in invocations if one.f == "cas"]
+    if changes:
+        return all(not _is_pair(key) and _is_pair(change) for key, change in changes)
+    if reads:
+        raise reads[0].error("field value is ambiguous: invoke a read with nil, or with [key nil] if there are keys")
+    return False
+
+
+def _split(event: _Event) -> tuple[Any, Any]:
+    if not _is_pair(event.value):
+        raise event.error(f"field value is {excerpt(event.value)}; this history has keys, so it must be [key value]")
+    return event.value[0], event.value[1]
+
+
+def _key_name(key: Any) -> str:
+    """Different keys get different names: 1, "1" and :1 are three registers."""
+    return key if type(key) is str and key.isidentifier() and key not in {"None", "True", "False"} else repr(key)
 
 
 def _operations(model: Model, keyed: bool, invoked: _Event, end: _Event | None) -> Iterator[Operation]:
-    """One; a drain is as many as it took elements."""
+    """Yield one operation. A drain that returns a set tells no order: it becomes concurrent pops and an empty one."""
     action = _ACTIONS[model][invoked.f]
-    key, argument = invoked.value if keyed else (model, invoked.value)
-    known = end is not None and end.type != "info"
-    results: list[Any] = [None]
-    if end is not None and end.type == "ok":
-        answer = end.value[1] if keyed else end.value
-        if invoked.f == "drain":
-            results = answer
-        elif action == "read":
-            results = [answer or []] if model in {"set", "list"} else [answer]
-        elif action in {"pop", "change"}:
-            results = [answer if action == "pop" else True]
+    key, argument = _split(invoked) if keyed else (model, invoked.value)
+    if problem := mismatch(model, action, argument, is_reply=False):
+        raise invoked.error(problem)
+    name = _key_name(key)
+    if end is None or end.type != "ok":
+        if end is None or end.type == "info":
+            yield Operation(invoked.process, model, action, name, argument, "info", None, invoked.time, NEVER)
+        else:
+            yield Operation(invoked.process, model, action, name, argument, "fail", None, invoked.time, end.time)
+        return
+    results = [_result(model, keyed, invoked, end)]
+    if action == "drain" and isinstance(results[0], edn.Set):
+        action, results = "pop", [*results[0], None]
     for result in results:
-        yield Operation(
-            process=invoked.process, model=model, action=action, key=str(key), argument=argument,
-            outcome=_outcome(end), result=result,
-            invoked=invoked.time, completed=end.time if end is not None and known else NEVER,
-        )  # fmt: skip
+        yield Operation(invoked.process, model, action, name, argument, "ok", result, invoked.time, end.time)
 
 
-def _outcome(end: _Event | None) -> Outcome:
-    if end is None or end.type == "info":
-        return "info"
-    return "ok" if end.type == "ok" else "fail"
+def _result(model: Model, keyed: bool, invoked: _Event, end: _Event) -> Any:
+    """Return the reply of an acknowledged operation in the form of our own histories."""
+    if invoked.f not in _READS:
+        if end.value is not None and frozen(end.value) != frozen(invoked.value):
+            raise _differs("value", end, end.value, invoked, invoked.value)
+        return True if invoked.f == "cas" else None
+    result = end.value
+    if keyed:
+        key, result = _split(end)
+        if frozen(key) != frozen(invoked.value[0]):
+            raise _differs("value", end, end.value, invoked, invoked.value)
+    if model == "set" and type(result) is int:
+        raise end.error("field value is a number: Jepsen's counter workload is not supported")
+    if result is None and model in {"set", "list"}:
+        result = []
+    if model == "list" and isinstance(result, edn.Set):
+        raise end.error("field value is a set; a list must be read as a vector")
+    if problem := mismatch(model, _ACTIONS[model][invoked.f], result, is_reply=True):
+        raise end.error(problem)
+    return result

@@ -1,28 +1,39 @@
-"""Judges a history of any workload: for each kind of data, what must be true of it, and what contradicts that.
+"""Checks a history of any workload: for each model, what is promised and what contradicts it.
 
-Registers, counters, lists and keys that expire must be linearizable (:mod:`chaos.checker`). For the others a promise is
-judged that needs no search, so that a hundred thousand operations take seconds. A key that cannot be judged in time is
-*undecided*, and then so is the history: that is a verdict of its own, never an acquittal.
+Registers, counters, lists and keys that expire must be linearizable (:mod:`chaos.checker`), and so must queues
+(:mod:`chaos.queues`). Eventual databases must converge (:mod:`chaos.convergence`). The other promises are checked here,
+without a search. A key that was not understood, lacks a final read or cannot be checked in time is *undecided*, and the
+answer for the history is then *unknown*, never *ok*.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, Literal, TypeAlias
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import Final, Literal, TypeAlias
 
-from chaos.checker import UndecidedError, Violation, check_key
-from chaos.history import Model, Operation
+from chaos.checker import OUT_OF_TIME, UndecidedError, Violation, check_key, observes, require_understood
+from chaos.convergence import check_cart, check_latest, check_tally
+from chaos.history import NEVER, Model, Operation
+from chaos.queues import check_queue
+from chaos.signatures import frozen
 from chaos.workloads import ACCOUNTS, FUNDS
 
 Judge: TypeAlias = Callable[[str, Sequence[Operation]], Iterable[Violation]]
-"""From a key and its operations, in the order of their invocations, to what contradicts the promise."""
+"""From a key and its operations, in the order of their invocations, to what contradicts the promise.
+
+It raises UndecidedError if it could not check everything; the violations that it has yielded by then still count.
+"""
 Answer: TypeAlias = Literal["ok", "refuted", "unknown"]
 
 WITNESSES_MAX: Final = 4
+_UNDECIDED_SHOWN: Final = 5
 
 
 @dataclass(slots=True)
@@ -36,42 +47,92 @@ class Finding:
     seconds: float = 0.0
     violations: list[Violation] = field(default_factory=list)
     undecided: list[str] = field(default_factory=list)
-    """Keys that were too hard, or whose turn came too late."""
+    """Keys that could not be checked."""
+    reasons: dict[str, str] = field(default_factory=dict)
+    """Why each of them could not."""
 
     @property
     def answer(self) -> Answer:
         return "refuted" if self.violations else "unknown" if self.undecided else "ok"
 
+    @property
+    def note(self) -> str:
+        """The first undecided keys with their reasons; empty if there are none."""
+        shown = [f"{key} ({self.reasons.get(key, 'not checked')})" for key in self.undecided[:_UNDECIDED_SHOWN]]
+        more = len(self.undecided) - len(shown)
+        return f"undecided: {', '.join(shown)}{f' and {more} more' if more else ''}" if shown else ""
+
 
 def judge(operations: Iterable[Operation], within_s: float = 600.0) -> list[Finding]:
-    """One finding for each kind of data in a history. After ``within_s`` what is left is undecided."""
+    """Return one finding for each model in a history. After ``within_s`` what is left is undecided."""
     by_model: defaultdict[Model, defaultdict[str, list[Operation]]] = defaultdict(lambda: defaultdict(list))
     for one in operations:
         by_model[one.model][one.key].append(one)
+    shared = {key for key, models in Counter(key for keys in by_model.values() for key in keys).items() if models > 1}
     until = time.monotonic() + within_s
-    return [_judge_model(model, by_key, until) for model, by_key in sorted(by_model.items())]
+    return [_judge_model(model, by_key, shared, until) for model, by_key in sorted(by_model.items())]
 
 
-def _judge_model(model: Model, by_key: dict[str, list[Operation]], until: float) -> Finding:
-    promise, judge_key = JUDGES[model]
+def _judge_model(model: Model, by_key: dict[str, list[Operation]], shared: set[str], until: float) -> Finding:
+    promise, judge_key = JUDGES.get(model, ("no checker knows this model", check_key))
+    if judge_key in _SEARCHES:
+        judge_key = partial(judge_key, until=until)
     found, began = Finding(model, promise), time.monotonic()
+    observed = any(observes(one) for history in by_key.values() for one in history)
     for key, history in sorted(by_key.items()):
         try:
             if time.monotonic() > until:
-                raise UndecidedError
-            found.violations += judge_key(key, history)
-        except UndecidedError:
+                raise UndecidedError(OUT_OF_TIME)
+            if key in shared:
+                raise UndecidedError("the key is also used under another model")
+            require_understood(history)
+            before = len(found.violations)
+            for violation in judge_key(key, history):
+                found.violations.append(violation)
+            if len(found.violations) == before:
+                if not observed:
+                    raise UndecidedError("no read was acknowledged, so there is nothing to check")
+                _require_process_order(key, history, judge_key)
+        except UndecidedError as error:
             found.undecided.append(key)
+            found.reasons[key] = str(error) or "not checked"
         else:
             found.judged += len(history)
     found.seconds = time.monotonic() - began
     return found
 
 
+def _require_process_order(key: str, history: Sequence[Operation], judge_key: Judge) -> None:
+    """Raise UndecidedError if a key may be valid only because a coarse clock hides the order within a process.
+
+    Operations that touch in time count as concurrent, which two of one process are not. So they are moved apart by the
+    smallest possible steps and checked again. That also orders them against other processes, and so proves no violation.
+    """
+    ends: dict[int, tuple[float, int]] = {}
+    moved, touching = [], False
+    for one in history:
+        end, steps = ends.get(one.process, (NEVER, 0))
+        steps = steps + 1 if end == one.invoked else 0
+        touching |= steps > 0
+        last = steps + 1 if one.completed == one.invoked else 1
+        ends[one.process] = (one.completed, last)
+        moved.append((one, steps, last))
+    if touching:
+        apart = [
+            replace(one, invoked=_later(one.invoked, a), completed=_later(one.completed, b)) for one, a, b in moved
+        ]
+        if any(judge_key(key, apart)):
+            raise UndecidedError("the verdict depends on the order of events with equal timestamps; use a finer clock")
+
+
+def _later(moment: float, steps: int) -> float:
+    return moment if moment == NEVER else moment + 2 * steps * math.ulp(moment)
+
+
 def answer_of(findings: Iterable[Finding]) -> Answer:
-    """The worst."""
+    """Return the worst answer. Without any finding nothing was checked, which is unknown."""
     answers = {one.answer for one in findings}
-    return "refuted" if "refuted" in answers else "unknown" if "unknown" in answers else "ok"
+    return "refuted" if "refuted" in answers else "ok" if answers == {"ok"} else "unknown"
 
 
 # ---------------------------------------------------------------- elements
@@ -83,179 +144,123 @@ def _reads(history: Sequence[Operation]) -> list[Operation]:
     return _acknowledged(history, "read")
 
 
-def _judge_set(key: str, history: Sequence[Operation]) -> Iterable[Violation]:
+def _require_final_read(history: Sequence[Operation], writes: Iterable[Operation]) -> None:
+    """Raise UndecidedError unless a read began after all these acknowledged writes."""
+    last = max((one.invoked for one in _reads(history)), default=-NEVER)
+    if unread := sum(one.completed > last for one in writes):
+        raise UndecidedError(f"there is no final read after {unread} acknowledged writes")
+
+
+def _judge_set(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
     """What was acknowledged before a read began is in it; what a read has shown, later ones show, too."""
-    added = {one.argument: one for one in history if one.action == "add"}
-    shown: dict[Any, Operation] = {}
+    adds: defaultdict[Hashable, list[Operation]] = defaultdict(list)
+    for one in history:
+        if one.action == "add":
+            adds[frozen(one.argument)].append(one)
+    reads = sorted(_reads(history), key=lambda one: one.completed)
+    shown: dict[Hashable, Operation] = {}
     """Each element with the first read that ended with it."""
-    for read in sorted(_reads(history), key=lambda one: one.completed):
-        there = set(read.result)
-        for value in sorted(there - added.keys(), key=str):
-            yield Violation(key, f"{value!r} was read, but nobody added it", (read,))
-        for value, one in added.items():
-            if value in there:
-                if one.outcome == "fail":
-                    yield Violation(key, f"{value!r} was refused for certain, but it is there", (one, read))
-                if one.invoked > read.completed:
-                    yield Violation(key, f"{value!r} was read before somebody added it", (read, one))
-                shown.setdefault(value, read)
-            elif one.outcome == "ok" and one.completed < read.invoked:
-                yield Violation(key, f"{value!r} was acknowledged, and is missing in a later read", (one, read))
-            elif value in shown and shown[value].completed < read.invoked:
-                yield Violation(key, f"{value!r} was read, and is missing in a later read", (shown[value], read))
+    for read in reads:
+        there = {frozen(value): value for value in read.result}
+        if len(there) < len(read.result):
+            yield Violation(key, "a set has an element twice", (read,))
+        for element, value in there.items():
+            if shown.setdefault(element, read) is read:
+                yield from _unexplained_element(key, value, read, adds.get(element, []))
+    proofs = [(one.completed, frozen(one.argument), one) for one in _acknowledged(history, "add")]
+    proofs += [(read.completed, element, read) for element, read in shown.items()]
+    proofs.sort(key=lambda one: one[0], reverse=True)
+    due: dict[Hashable, Operation] = {}
+    for read in sorted(reads, key=lambda one: one.invoked):
+        while proofs and proofs[-1][0] < read.invoked:
+            _, element, proof = proofs.pop()
+            due.setdefault(element, proof)
+        for element in sorted(due.keys() - map(frozen, read.result), key=repr):
+            proof = due.pop(element)  # report each loss once, not for every later read
+            how = "acknowledged" if proof.action == "add" else "read"
+            value = adds[element][0].argument if element in adds else element
+            yield Violation(key, f"{value!r} was {how}, and is missing in a later read", (proof, read))
+    _require_final_read(history, [one for one in _acknowledged(history, "add") if frozen(one.argument) not in shown])
 
 
-def _judge_queue(key: str, history: Sequence[Operation]) -> Iterable[Violation]:
-    """Each job goes to one client, or is still there; none overtakes another one that was there before it."""
-    pushed = {one.argument: one for one in history if one.action == "push"}
-    pops = [one for one in _acknowledged(history, "pop") if one.result is not None]
-    popped: dict[Any, Operation] = {}
-    for one in pops:
-        if one.result in popped:
-            yield Violation(key, f"{one.result!r} was given to two clients", (popped[one.result], one))
-        popped[one.result] = one
-        source = pushed.get(one.result)
-        if source is None or source.outcome == "fail" or source.invoked > one.completed:
-            yield Violation(
-                key, f"{one.result!r} was popped, but nobody had pushed it", tuple(filter(None, (source, one)))
-            )
-    reads = _reads(history)
-    if reads:
-        yield from _judge_rest(key, history, pushed, popped, reads[-1])
-    yield from _judge_order(key, pushed, popped)
-
-
-def _judge_rest(
-    key: str, history: Sequence[Operation], pushed: dict[Any, Operation], popped: dict[Any, Operation], last: Operation
-) -> Iterable[Violation]:
-    """Nothing is lost, but for what pops of unknown outcome may have taken."""
-    left = set(last.result)
-    for value in sorted(left & popped.keys(), key=str):
-        yield Violation(key, f"{value!r} was popped, and is there again", (popped[value], last))
-    unknown = sum(one.action == "pop" and one.outcome == "info" for one in history)
-    lost = [one for value, one in pushed.items() if one.outcome == "ok" and value not in popped and value not in left]
-    if len(lost) > unknown:
-        reason = f"{len(lost)} acknowledged jobs are gone, and only {unknown} pops have an unknown outcome"
-        yield Violation(key, reason, (*lost[:WITNESSES_MAX], last))
-
-
-def _judge_order(key: str, pushed: dict[Any, Operation], popped: dict[Any, Operation]) -> Iterable[Violation]:
-    """If a push ended before another began, so it is with their pops, or these overlap."""
-    both = [(pushed[value], one) for value, one in popped.items() if value in pushed and pushed[value].outcome == "ok"]
-    by_end = sorted(both, key=lambda pair: pair[0].completed)
-    ends = [push.completed for push, _ in by_end]
-    latest: list[tuple[Operation, Operation]] = []
-    """Of the first so many pairs, the one whose pop began last."""
-    for pair in by_end:
-        latest.append(max(latest[-1], pair, key=lambda one: one[1].invoked) if latest else pair)
-    for push, pop in both:
-        before = bisect_left(ends, push.invoked)
-        if before and latest[before - 1][1].invoked > pop.completed:
-            first = latest[before - 1]
-            yield Violation(
-                key, f"{push.argument!r} was popped before {first[0].argument!r}, which was first", (*first, push, pop)
-            )
+def _unexplained_element(key: str, value: object, read: Operation, adds: Sequence[Operation]) -> Iterator[Violation]:
+    possible = [one for one in adds if one.outcome != "fail"]
+    if not adds:
+        yield Violation(key, f"{value!r} was read, but nobody added it", (read,))
+    elif not possible:
+        yield Violation(key, f"{value!r} was refused for certain, but it is there", (adds[0], read))
+    elif all(one.invoked > read.completed for one in possible):
+        yield Violation(key, f"{value!r} was read before somebody added it", (read, possible[0]))
 
 
 # ---------------------------------------------------------------- numbers
-def _judge_ids(key: str, history: Sequence[Operation]) -> Iterable[Violation]:
-    """No number twice, and none that is smaller than one that was known before it was asked for."""
-    taken = _acknowledged(history, "take")
+def _judge_ids(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
+    """No number is given out twice, or is smaller than one that was known before. A read shows the highest so far."""
     seen: dict[int, Operation] = {}
-    for one in taken:
+    for one in _acknowledged(history, "take"):
         if one.result in seen:
             yield Violation(key, f"{one.result} was given out twice", (seen[one.result], one))
         seen[one.result] = one
-    by_end = sorted(taken, key=lambda one: one.completed)
+
+    def rank(one: Operation) -> tuple[float, bool]:
+        return one.result or 0, one.action == "read"
+
+    def higher(one: Operation, other: Operation) -> Operation:
+        return max(one, other, key=rank)
+
+    by_end = sorted((one for one in history if one.outcome == "ok"), key=lambda one: one.completed)
     ends = [one.completed for one in by_end]
-    highest: list[Operation] = []
+    highest = list(accumulate(by_end, higher))
     for one in by_end:
-        highest.append(max(highest[-1], one, key=lambda other: int(other.result)) if highest else one)
-    for one in taken:
         before = bisect_left(ends, one.invoked)
-        if before and highest[before - 1].result > one.result:
-            yield Violation(
-                key, f"{one.result} was given out after {highest[before - 1].result}", (highest[before - 1], one)
-            )
+        if before and rank(highest[before - 1]) > rank(one):
+            known, how = highest[before - 1], "read" if one.action == "read" else "given out"
+            yield Violation(key, f"{one.result} was {how} after {known.result}", (known, one))
 
 
-def _judge_bank(key: str, history: Sequence[Operation]) -> Iterable[Violation]:
+def _judge_bank(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
     total = ACCOUNTS * FUNDS
     for one in _reads(history):
         if sum(one.result) != total:
             yield Violation(key, f"the accounts hold {sum(one.result)} together, not {total}", (one,))
+        elif len(one.result) != ACCOUNTS:
+            yield Violation(key, f"there are {len(one.result)} accounts, not {ACCOUNTS}", (one,))
+    _require_final_read(history, _acknowledged(history, "transfer"))
 
 
-def _judge_fenced(key: str, history: Sequence[Operation]) -> Iterable[Violation]:
-    """Tokens only grow, and whoever was let in is there."""
-    entered = {one.argument: one for one in history if one.action == "enter"}
+def _judge_fenced(key: str, history: Sequence[Operation], until: float = NEVER) -> Iterator[Violation]:
+    """The holders that were let in append their tokens to a linearizable list, in which tokens only grow."""
+    admitted = {one.argument: one for one in _acknowledged(history, "enter") if one.result}
     for read in _reads(history):
-        for before, after in zip(read.result, read.result[1:], strict=False):
+        for before, after in pairwise(read.result):
             if after <= before:
-                witnesses = tuple(entered[one] for one in (before, after) if one in entered)
+                witnesses = tuple(admitted[one] for one in (before, after) if one in admitted)
                 yield Violation(key, f"holder {after} wrote behind holder {before}", (*witnesses, read))
-        for token, one in entered.items():
-            if one.outcome == "ok" and one.result and one.completed < read.invoked and token not in read.result:
+        there = set(read.result)
+        for token, one in admitted.items():
+            if one.completed < read.invoked and token not in there:
                 yield Violation(key, f"holder {token} was let in, and what it wrote is missing", (one, read))
+    as_list = [replace(one, model="list") for one in _reads(history)]
+    for one in history:
+        if one.action == "enter":
+            outcome = "fail" if one.outcome == "ok" and not one.result else one.outcome
+            as_list.append(replace(one, model="list", action="append", outcome=outcome, result=None))
+    if as_list:
+        yield from check_key(key, as_list, until)
+    _require_final_read(history, [one for one in _acknowledged(history, "enter") if one.result])
 
 
-def _judge_block(key: str, history: Sequence[Operation]) -> Iterable[Violation]:
+def _judge_block(key: str, history: Sequence[Operation], until: float = NEVER) -> Iterator[Violation]:
     """No part of a transaction is seen, and as a whole the keys are one register."""
     for one in _reads(history):
         if isinstance(one.result, list):
             yield Violation(key, f"a transaction was seen in part: {one.result[:WITNESSES_MAX]}", (one,))
             return
-    yield from check_key(key, [replace(one, model="register") for one in history])
+    yield from check_key(key, [replace(one, model="register") for one in history], until)
 
 
-# ---------------------------------------------------------------- eventual databases
-def _last_reads(key: str, history: Sequence[Operation]) -> tuple[list[Operation], list[Violation]]:
-    """What each node had at the end, which must be the same."""
-    last = list({one.process: one for one in _reads(history)}.values())
-    different = [one for one in last if one.result != last[0].result]
-    return last, [
-        Violation(key, "two nodes have different values after healing", (last[0], one)) for one in different[:1]
-    ]
-
-
-def _judge_tally(key: str, history: Sequence[Operation]) -> Iterable[Violation]:
-    last, found = _last_reads(key, history)
-    yield from found
-    sums = Counter[str]()
-    for one in history:
-        sums[one.outcome] += int(one.argument or 0)
-    for one in last[:1]:
-        if not sums["ok"] <= one.result <= sums["ok"] + sums["info"]:
-            reason = f"{one.result} is counted; acknowledged is {sums['ok']}, of unknown outcome {sums['info']}"
-            yield Violation(key, reason, (one,))
-
-
-def _judge_cart(key: str, history: Sequence[Operation]) -> Iterable[Violation]:
-    last, found = _last_reads(key, history)
-    yield from found
-    added = {one.argument: one for one in history if one.action == "add"}
-    removed = {one.argument: one for one in history if one.action == "remove" and one.outcome != "fail"}
-    for read in last[:1]:
-        there = set(read.result)
-        for value, one in removed.items():
-            if one.outcome == "ok" and one.result and value in there:  # who did not know of it removed nothing
-                yield Violation(key, f"{value!r} was removed, but it is there", (one, read))
-        for value in sorted(there - added.keys(), key=str):
-            yield Violation(key, f"{value!r} is there, but nobody added it", (read,))
-        for value, one in added.items():
-            if one.outcome == "ok" and value not in removed and value not in there:
-                yield Violation(key, f"{value!r} was acknowledged and never removed, but it is missing", (one, read))
-
-
-def _judge_latest(key: str, history: Sequence[Operation]) -> Iterable[Violation]:
-    last, found = _last_reads(key, history)
-    yield from found
-    written = {one.argument for one in history if one.action == "write" and one.outcome != "fail"}
-    for one in last[:1]:
-        if one.result not in written and (one.result is not None or _acknowledged(history, "write")):
-            yield Violation(key, f"{one.result!r} is there, but nobody wrote it", (one,))
-
-
+_SEARCHES: Final = (check_key, check_queue, _judge_fenced, _judge_block)
+"""The checkers that may take long on one key, and so are given the deadline."""
 LINEARIZABLE: Final = "one order of all operations explains every reply"
 JUDGES: Final[dict[Model, tuple[str, Judge]]] = {
     "register": (LINEARIZABLE, check_key),
@@ -263,13 +268,13 @@ JUDGES: Final[dict[Model, tuple[str, Judge]]] = {
     "list": (LINEARIZABLE, check_key),
     "expiring": (f"{LINEARIZABLE}, and no key goes early, late, or comes back", check_key),
     "set": ("every acknowledged element is in every later read", _judge_set),
-    "queue": ("every job goes to one client, in order", _judge_queue),
+    "queue": ("every job goes to one client, in order", check_queue),
     "ids": ("no number is given out twice, or after a larger one", _judge_ids),
     "bank": ("the total never changes", _judge_bank),
     "fenced": ("nobody writes behind a later holder of the lock", _judge_fenced),
     "block": ("no part of a transaction is seen, and one order explains every reply", _judge_block),
-    "tally": ("all nodes come to the sum of all acknowledged increments", _judge_tally),
-    "cart": ("all nodes come to the same: what was added, without what was removed", _judge_cart),
-    "latest": ("all nodes come to the same value", _judge_latest),
+    "tally": ("all nodes come to the sum of all acknowledged increments", check_tally),
+    "cart": ("all nodes come to the same: what was added, without what was removed", check_cart),
+    "latest": ("all nodes come to the same value", check_latest),
 }
 """What is promised of each kind of data, and who judges it."""

@@ -83,13 +83,17 @@ def check(
     file: Annotated[Path, typer.Argument(help="history.jsonl of a run or in the same form; or history.edn of Jepsen.")],
     within: Annotated[float, typer.Option("--within", metavar="SECONDS", min=1, help="What is left then is unknown.")] = 600.0,
 ) -> None:  # fmt: skip
-    """Judge a history that was saved. Exit codes as of `run`."""
+    """Check a saved history.
+
+    Exit code 0: it is valid; 1: it is invalid; 2: the file is unreadable; 3: unknown, because some of it could not be checked.
+    """
     from chaos.run.verdict import judge_file
 
     try:
         answer = judge_file(file, within)
     except (OSError, ValueError) as error:
-        print(f"raftkv chaos check: {file}: {error}", file=sys.stderr)
+        problem = error.strerror if isinstance(error, OSError) and error.strerror else error
+        print(f"raftkv chaos check: {file}: {problem}", file=sys.stderr)
         raise typer.Exit(2) from None
     raise typer.Exit(EXIT_CODES[answer])
 

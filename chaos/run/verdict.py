@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 import json
+import re
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
 from chaos import jepsen
-from chaos.history import load
+from chaos.history import parse, read_text
 from chaos.judges import Answer, Finding, answer_of, judge
 
 SHOWN_MAX = 5
+_LINE_MAX = 1000
+_EDN_START = re.compile(r"[\s\[(]*+(?:;|#|\{\s*:)")
+"""No JSON begins like this."""
+_MEANINGS = {
+    "ok": "the history is valid",
+    "refuted": "the history is invalid",
+    "unknown": "the history could not be checked completely",
+}
 
 
 def print_verdict(directory: Path) -> None:
@@ -29,20 +39,37 @@ def print_verdict(directory: Path) -> None:
 
 
 def judge_file(path: Path, within_s: float) -> Answer:
-    """Raises OSError and ValueError for a file that is no history; ``.edn`` is one of Jepsen."""
-    operations = jepsen.operations(path.read_text("utf-8")) if path.suffix == ".edn" else load(path)
+    """Check a saved history, ours or Jepsen's. Raises OSError and ValueError if the file is unreadable."""
+    text = read_text(path)
+    is_edn = path.suffix.lower() == ".edn" or _EDN_START.match(text)
+    operations = jepsen.operations(text) if is_edn else parse(text, strict=True)
+    if not operations:
+        raise ValueError("the file has no events")
     findings = judge(operations, within_s)
     for one in findings:
         print_finding(one)
     answer = answer_of(findings)
-    print(f"{answer.upper()}: {len(operations):,} operations")
+    outcomes = Counter(one.outcome for one in operations)
+    print(
+        f"{answer.upper()}: {len(operations):,} operations ({outcomes['fail']:,} failed, "
+        f"{outcomes['info']:,} of unknown outcome); {_MEANINGS[answer]}"
+    )
     return answer
 
 
 def print_finding(one: Finding) -> None:
-    """With its first contradictions."""
+    """Print the answer for one model, its first violations, and what could not be checked."""
     print(f"{one.answer:8} {one.model}: {one.promise} ({one.judged:,} operations, {one.seconds:.1f} s)")
     for violation in one.violations[:SHOWN_MAX]:
-        print(f"  {violation}")
+        print(f"  {_printable(violation.key)}: {_printable(violation.reason)}")
+        for witness in violation.operations:
+            print(f"    {_printable(str(witness))}")
     if one.undecided:
-        print(f"  undecided: {', '.join(one.undecided[:SHOWN_MAX])}")
+        print(f"  {_printable(one.note)}")
+
+
+def _printable(text: str) -> str:
+    """Escape what a terminal would interpret or cannot encode, and shorten a very long line."""
+    if len(text) > _LINE_MAX:
+        text = f"{text[: _LINE_MAX // 2]} ... {text[-_LINE_MAX // 2 :]}"
+    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)

@@ -232,6 +232,12 @@ def test_an_unknown_write_may_have_begun_another_life():
     assert story.info(32, "write", ["b", 1000]).read(40, 41, None).holds
 
 
+def test_an_unknown_persist_does_not_bring_back_a_value_that_was_read_as_gone_much_later():
+    story = Story("expiring").ok(0, 1, "write", ["a", 5000]).info(2, "keep", None).read(30, 31, None)
+    assert story.holds
+    assert not story.read(32, 33, "a").holds
+
+
 # ------------------------------------------------------------- legal histories
 _SPAN = st.integers(0, 40)
 
@@ -269,7 +275,7 @@ def legal(draw: st.DrawFn, model: str) -> list[Operation]:
             story.fail(start, end, action, argument)
         else:
             story.info(start, action, argument)
-    return story.operations
+    return story.read(500, 501, {"register": register, "counter": total, "list": values}[model]).operations
 
 
 @pytest.mark.parametrize("model", ["register", "counter", "list"])
@@ -323,7 +329,7 @@ def lives(draw: st.DrawFn) -> list[Operation]:
             story.ok(start, end, action, argument, found)
         else:
             story.info(start, action, argument)
-    return story.operations
+    return story.read(100, 101, value if due == float("inf") else None).operations
 
 
 @settings(max_examples=100, deadline=None)
@@ -351,6 +357,17 @@ def test_too_hard_is_no_acquittal(monkeypatch: pytest.MonkeyPatch):
     assert verdict.undecided == ("k",)
     assert not verdict.linearizable
     assert not verdict.violations
+
+
+def test_a_history_that_shows_nothing_is_not_linearizable():
+    assert not check([]).linearizable
+    assert not Story("register").ok(0, 1, "write", "a").info(2, "read", None).holds
+    assert not Story("register").ok(0, 1, "swap", "a").read(2, 3, "a").holds
+
+
+def test_the_deadline_also_ends_the_search_of_one_key():
+    with pytest.raises(checker.UndecidedError, match="time limit"):
+        checker.check_key("k", Story("register").read(0, 1, None).operations, until=-1)
 
 
 def test_one_key_is_one_kind_of_thing():

@@ -9,6 +9,7 @@ import pytest
 
 from chaos.history import Recorder
 from chaos.judges import JUDGES, answer_of, judge
+from chaos.signatures import SIGNATURES
 from chaos.workloads import ACCOUNTS, FUNDS, READS
 
 
@@ -33,7 +34,7 @@ class Story:
 
 TRUE = {
     "set": [("add", 1), ("add", 2), ("read", None, [1, 2]), ("add", 3), ("read", None, [1, 2, 3])],
-    "queue": [("push", "a"), ("push", "b"), ("pop", None, "a"), ("pop", None, None), ("read", None, ["b"])],
+    "queue": [("push", "a"), ("push", "b"), ("pop", None, "a"), ("read", None, ["b"])],
     "ids": [("take", None, 1), ("take", None, 2), ("take", None, 5)],
     "bank": [("transfer", ["x", "y", 5]), ("read", None, [FUNDS] * ACCOUNTS)],
     "fenced": [("enter", 3, True), ("enter", 2, False), ("enter", 7, True), ("read", None, [3, 7])],
@@ -51,6 +52,8 @@ LIES = [
     ("queue", [("push", "a"), ("pop", None, "a"), ("read", None, ["a"])], "there again"),
     ("queue", [("push", "a"), ("push", "b"), ("pop", None, "b"), ("pop", None, "a")], "'b' was popped before 'a'"),
     ("queue", [("pop", None, "a")], "nobody had pushed it"),
+    ("queue", [("push", "a"), ("pop", None, None), ("read", None, ["a"])], "found empty"),
+    ("ids", [("take", None, 4), ("read", None, 3)], "3 was read after 4"),
     ("ids", [("take", None, 4), ("take", None, 4)], "given out twice"),
     ("ids", [("take", None, 4), ("take", None, 3)], "3 was given out after 4"),
     ("bank", [("read", None, [FUNDS] * (ACCOUNTS - 1) + [FUNDS + 1])], "hold 801 together"),
@@ -113,8 +116,34 @@ def test_without_time_the_verdict_is_unknown_and_not_ok():
     assert (found.answer, found.undecided, found.judged) == ("unknown", ["k"], 0)
 
 
+@pytest.mark.parametrize("model", ["set", "queue", "bank", "fenced", "tally", "cart", "latest"])
+def test_a_write_after_the_last_read_makes_the_verdict_unknown(model):
+    action, argument, *_ = TRUE[model][0]
+    late = (action, argument if model == "bank" else 99, True)
+    (found,) = told(model, [*TRUE[model], late]).findings()
+    assert found.answer == "unknown"
+    assert "no final read" in found.note
+
+
+def test_a_node_whose_final_read_failed_has_not_converged():
+    story = told("tally", TRUE["tally"])
+    story.tell("tally", "read", None, "timed out", outcome="info", process=50)
+    assert answer_of(story.findings()) == "unknown"
+    story.tell("tally", "read", None, 5, process=50)
+    assert answer_of(story.findings()) == "ok"
+
+
+def test_what_was_not_understood_is_unknown():
+    assert answer_of(judge([])) == "unknown"
+    assert answer_of(told("tree", [("read", None, 1)]).findings()) == "unknown"
+    assert answer_of(told("set", [("pop", 1), ("read", None, [])]).findings()) == "unknown"
+    story = told("register", [("read", None, None)])
+    story.tell("counter", "add", 1, 1)
+    assert answer_of(story.findings()) == "unknown", "one key under two models"
+
+
 def test_every_kind_of_data_has_a_judge_and_can_be_read():
-    assert JUDGES.keys() == READS.keys()
+    assert JUDGES.keys() == READS.keys() == SIGNATURES.keys()
 
 
 def test_a_large_history_is_judged_in_seconds():
@@ -129,6 +158,7 @@ def test_a_large_history_is_judged_in_seconds():
         if rng.random() < 0.9:
             story.tell("queue", "pop", None, jobs, key="q")
             jobs += 1
+    story.tell("queue", "read", None, list(range(jobs, 20_000)), key="q")
     began = time.process_time()
     assert answer_of(story.findings()) == "ok"
     print(f"{len(story.recorder.operations())} operations judged in {time.process_time() - began:.1f} s")

@@ -1,0 +1,137 @@
+"""Checks counters, sets and strings of eventual databases: the final reads agree, and the writes explain them."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from typing import Any, Final
+
+from chaos.checker import UndecidedError, Violation, has_duplicates
+from chaos.history import NEVER, Operation
+from chaos.signatures import frozen
+
+_SUM_BITS_MAX: Final = 10_000_000
+
+
+def final_reads(history: Sequence[Operation]) -> list[Operation]:
+    """Return the last read of each process that read after all writes.
+
+    Raises UndecidedError if there is none, or if one of them failed: that node may hold anything.
+    """
+    writes = [one for one in history if one.action != "read" and one.outcome != "fail"]
+    quiet = max((one.invoked if one.completed == NEVER else one.completed for one in writes), default=-NEVER)
+    last = {one.process: one for one in history if one.action == "read" and one.invoked >= quiet}
+    if not last:
+        raise UndecidedError("there is no final read after the last write")
+    for one in last.values():
+        if one.outcome != "ok":
+            raise UndecidedError(f"the final read of process {one.process} got no reply")
+    return list(last.values())
+
+
+def _divergence(key: str, reads: Sequence[Operation], content: Callable[[Any], object]) -> Iterator[Violation]:
+    first = content(reads[0].result)
+    for one in reads:
+        if content(one.result) != first:
+            yield Violation(key, "two nodes have different values after healing", (reads[0], one))
+            return
+
+
+def _reads(history: Sequence[Operation]) -> Iterator[Operation]:
+    return (one for one in history if one.action == "read" and one.outcome == "ok")
+
+
+def _by_value(history: Sequence[Operation], action: str) -> dict[Hashable, list[Operation]]:
+    """Return the operations that may have happened, by argument."""
+    found: defaultdict[Hashable, list[Operation]] = defaultdict(list)
+    for one in history:
+        if one.action == action and one.outcome != "fail":
+            found[frozen(one.argument)].append(one)
+    return dict(found)
+
+
+def _unwritten(
+    key: str, read: Operation, values: Iterable[Any], writes: dict[Hashable, list[Operation]], verb: str
+) -> Iterator[Violation]:
+    for value in values:
+        if not any(one.invoked <= read.completed for one in writes.get(frozen(value), ())):
+            yield Violation(key, f"{value!r} is there, but nobody {verb} it", (read,))
+
+
+def check_tally(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
+    """The final value is the sum of all acknowledged increments and of some unknown ones."""
+    adds = [one for one in history if one.action == "add"]
+    last = final_reads(history)
+    for read in _reads(history):  # an earlier read may be stale, but it cannot show what was never added
+        amounts = [one.argument for one in adds if one.outcome != "fail" and one.invoked <= read.completed]
+        if not sum(min(one, 0) for one in amounts) <= (read.result or 0) <= sum(max(one, 0) for one in amounts):
+            yield Violation(key, f"{read.result} is counted, which is beyond all increments so far", (read,))
+            break
+    yield from _divergence(key, last, lambda result: result or 0)
+    acknowledged = sum(one.argument for one in adds if one.outcome == "ok")
+    unknown = [one.argument for one in adds if one.outcome == "info"]
+    total = last[0].result or 0
+    if not _is_subset_sum(total - acknowledged, unknown):
+        reason = f"{total} is counted; acknowledged is {acknowledged}, of unknown outcome {sum(unknown)}"
+        yield Violation(key, f"{reason} in {len(unknown)} increments", (last[0],))
+
+
+def _is_subset_sum(target: int, amounts: Sequence[int]) -> bool:
+    target -= sum(one for one in amounts if one < 0)  # leaving out a negative amount adds its absolute value
+    span = sum(map(abs, amounts))
+    if not 0 <= target <= span:
+        return False
+    if span > _SUM_BITS_MAX:
+        sums = {0}
+        for one in amounts:
+            sums |= {other + abs(one) for other in sums}
+            if len(sums) * len(amounts) > _SUM_BITS_MAX:
+                raise UndecidedError("too many large increments have an unknown outcome")
+        return target in sums
+    reachable = 1
+    for amount, times in Counter(map(abs, amounts)).items():
+        left, step = times, 1
+        while left:  # steps of 1, 2, 4, ... reach every multiple
+            step = min(step, left)
+            reachable |= reachable << (amount * step)
+            left, step = left - step, 2 * step
+    return bool(reachable >> target & 1)
+
+
+def check_cart(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
+    """An observed-remove set: a remove cancels the adds that its node had seen, and replies 0 if there were none."""
+    added, removed = _by_value(history, "add"), _by_value(history, "remove")
+    for read in _reads(history):
+        yield from _unwritten(key, read, read.result, added, "added")
+        if has_duplicates(read.result):
+            yield Violation(key, "a set has an element twice", (read,))
+    last = final_reads(history)
+    yield from _divergence(key, last, lambda result: set(map(frozen, result)))
+    there = set(map(frozen, last[0].result))
+    for value, removes in removed.items():
+        for one in removes:
+            if one.outcome != "ok" or not one.result:
+                continue
+            adds = added.get(value, [])
+            if not any(add.invoked <= one.completed for add in adds):
+                yield Violation(key, f"{one.argument!r} was removed, but had not been added", (one,))
+            elif value in there and len(adds) == 1:  # of several adds, one may have been concurrent
+                yield Violation(key, f"{one.argument!r} was removed, but it is there", (one, last[0]))
+    for value, adds in added.items():
+        effective = [one for one in removed.get(value, ()) if one.outcome == "info" or one.result != 0]
+        for one in adds:
+            if one.outcome == "ok" and value not in there and all(other.completed < one.invoked for other in effective):
+                reason = f"{one.argument!r} was acknowledged and never removed, but it is missing"
+                yield Violation(key, reason, (one, last[0]))
+
+
+def check_latest(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
+    """The final value is one that was written. Which one wins depends on the nodes' clocks."""
+    written = _by_value(history, "write")
+    for read in _reads(history):
+        if read.result is not None:
+            yield from _unwritten(key, read, [read.result], written, "wrote")
+    last = final_reads(history)
+    yield from _divergence(key, last, frozen)
+    if last[0].result is None and any(one.action == "write" and one.outcome == "ok" for one in history):
+        yield Violation(key, "None is there, but nobody wrote it: an acknowledged write is lost", (last[0],))
