@@ -17,6 +17,7 @@ from typing import Final
 
 from benchmarks import tools
 from chaos.cluster import Cluster
+from raftkv.cli.children import search_path
 from raftkv.cli.topology import free_layout
 
 KEYS: Final = 10_000
@@ -29,7 +30,7 @@ def start(stack: ExitStack, source: Path) -> Cluster:
     """A cluster that runs the code in ``source``."""
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-forwarding-")))
     cluster = stack.enter_context(closing(Cluster(free_layout(3, directory), 0, **NO_SNAPSHOTS)))
-    cluster.variables = {place: {"PYTHONPATH": str(source.resolve()), "PYTHONSAFEPATH": "1"} for place in range(3)}
+    cluster.variables = {place: search_path(source) for place in range(3)}
     cluster.start_all()
     cluster.wait_ready()
     return cluster

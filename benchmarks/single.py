@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import re
 import socket
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 from random import Random
 from typing import ClassVar, Final
 
 from benchmarks.systems import RedisAlone, System, kill_now, wait_until
 from benchmarks.tools import BenchError
 from raftkv.cli import probe
+from raftkv.cli.children import RAFTKV
 from raftkv.cli.connection import Connection
 from raftkv.cli.topology import LOOPBACK, free_ports
 
@@ -68,12 +66,11 @@ class OneRaftKV(System):
     def launch_node(self) -> None:
         """Start the process."""
         command = [
-            sys.executable, "-m", "raftkv", "server", "--id", "n1", "--listen", f"{LOOPBACK}:{self.port}",
+            *RAFTKV, "server", "--id", "n1", "--listen", f"{LOOPBACK}:{self.port}",
             "--peer-listen", f"{LOOPBACK}:{self.peer_port}", "--http-listen", f"{LOOPBACK}:{self.http_port}",
             "--peers", f"n1={LOOPBACK}:{self.peer_port}", "--data", str(self.directory / "data"),
             "--snapshot-entries", "100000000", "--snapshot-log-bytes", "64gb",
         ]  # fmt: skip
-        os.environ.setdefault("PYTHONPATH", str(Path(__file__).parent.parent))
         self.launch(0, command)
 
     def recover(self) -> tuple[float, float, float]:

@@ -9,7 +9,6 @@ import select
 import shutil
 import signal
 import subprocess
-import sys
 import threading
 import time
 from base64 import b64encode
@@ -23,6 +22,7 @@ from benchmarks import tools
 from benchmarks.processor import Meter, Roles
 from benchmarks.tools import BenchError, Sample
 from raftkv.cli import probe
+from raftkv.cli.children import RAFTKV, search_path
 from raftkv.cli.connection import Connection
 from raftkv.cli.resp import ErrorText
 from raftkv.cli.topology import (
@@ -132,7 +132,13 @@ class System:
         """Start process ``place``, its output in ``log<place>``, out of reach of the terminal's Ctrl-C."""
         with (self.directory / f"log{place}").open("ab") as log:
             self.processes[place] = subprocess.Popen(
-                command, cwd=self.directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0
+                command,
+                cwd=self.directory,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                process_group=0,
+                env=os.environ | search_path(),
             )
 
     def launch_missing(self, count: int, command: Callable[[int], list[str]]) -> None:
@@ -277,12 +283,12 @@ class RaftKV(LoadedSystem):
         )  # fmt: skip
         self.ports = [member.client_port for member in self.members]
         command = [
-            sys.executable, "-m", "raftkv", "dev", "--nodes", str(self.count), "--port", str(self.members[0].client_port),
+            *RAFTKV, "dev", "--nodes", str(self.count), "--port", str(self.members[0].client_port),
             "--data", str(data), "--restart", *self.options,
         ]  # fmt: skip
         self.processes[0] = process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, process_group=0,
-            env={**os.environ, "RAFTKV_FSYNC": "always", **dict(self.variables)},
+            env={**os.environ, **search_path(), "RAFTKV_FSYNC": "always", **dict(self.variables)},
         )  # fmt: skip
         assert process.stdout is not None
         os.set_blocking(process.stdout.fileno(), False)
@@ -393,7 +399,7 @@ class RaftKVApart(System):
         host = self.hosts[place]
         peers = ",".join(f"n{number}={one.peer}:{self.peer_port}" for number, one in enumerate(self.hosts))
         return [
-            *host.enter, sys.executable, "-m", "raftkv", "server", "--id", f"n{place}", "--insecure",
+            *host.enter, *RAFTKV, "server", "--id", f"n{place}", "--insecure",
             "--listen", f"{host.client}:{self.client_port}", "--peers", peers, "--data", str(self.directory / f"data{place}"),
         ]  # fmt: skip
 

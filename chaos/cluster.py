@@ -8,13 +8,12 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Final, TypeVar
 
 from raftkv.cli import probe
+from raftkv.cli.children import PYTHON, search_path
 from raftkv.cli.connection import Connection
 from raftkv.cli.topology import Member, log_tail, server_command, spawn
 
@@ -123,12 +122,11 @@ class Cluster:
         member.directory.mkdir(parents=True, exist_ok=True)
         launcher.write_text(f"{patch}\n\nimport sys\nfrom raftkv.cli.main import main\n\nsys.exit(main())\n")
         command = server_command(member, founders, words)
-        paths = os.pathsep.join(filter(None, [str(Path.cwd()), *sys.path]))
         with member.log.open("ab") as log:
             self.processes[place] = subprocess.Popen(
-                [sys.executable, str(launcher), *command[command.index("server") :]], stdin=subprocess.DEVNULL,
+                [*PYTHON, str(launcher), *command[command.index("server") :]], stdin=subprocess.DEVNULL,
                 stdout=log, stderr=log, process_group=0,
-                env={**os.environ, **self.environment(place), "PYTHONPATH": paths},
+                env={**os.environ, **search_path(), **self.environment(place)},
             )  # fmt: skip
 
     def environment(self, place: int) -> dict[str, str]:

@@ -8,14 +8,13 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-import raftkv
 from chaos.fuzz import replay
 from chaos.fuzz.cases import Step
 from chaos.fuzz.checks import CheckError, check_equal
+from raftkv.cli.children import PYTHON, search_path
 
 
 def run(steps: Sequence[Step], release: Path | None = None) -> None:
@@ -25,12 +24,12 @@ def run(steps: Sequence[Step], release: Path | None = None) -> None:
     """
     log = [(step.position, step.entry()) for step in steps]
     environment = {
-        "PYTHONPATH": str(release or Path(raftkv.__file__).parents[1]),
+        **search_path(release),
         "PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1",
         "RAFTKV_FAST_PATH": "python",
     }
     done = subprocess.run(
-        [sys.executable, "-P", replay.__file__],
+        [*PYTHON, replay.__file__],
         input=json.dumps([(index, entry.hex()) for index, entry in log]),
         env=os.environ | environment,
         capture_output=True,

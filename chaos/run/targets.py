@@ -20,6 +20,7 @@ from chaos.toxiproxy.mesh import Mesh
 from chaos.trouble import FailingDisk, JumpingClock
 from chaos.workloads import EVENTUAL_DATABASE
 from raftkv.cli import probe
+from raftkv.cli.children import search_path
 from raftkv.cli.topology import LOOPBACK, free_layout
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
@@ -243,10 +244,7 @@ class Processes:
     def restart(self, place: int, *, other: bool) -> None:
         """Tell a node to stop, and start it with the other version, or with this one again."""
         self.cluster.stop(place)
-        # Without PYTHONSAFEPATH, `python -m` looks into the working directory first: in a checkout that is this version.
-        self.cluster.variables.setdefault(place, {}).update(
-            PYTHONPATH=str(Path(self._other).resolve()) if other else "", PYTHONSAFEPATH="1"
-        )
+        self.cluster.variables.setdefault(place, {}).update(search_path(Path(self._other) if other else None))
         self.cluster.start(place)
         self.cluster.wait_ready(self.patience_s)
 

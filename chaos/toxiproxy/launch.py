@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
-import sys
 import time
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Final
 
+from raftkv.cli.children import RAFTKV, search_path
 from raftkv.cli.topology import LOOPBACK, free_ports
 from raftkv.errors import ConfigError
 
@@ -25,12 +26,12 @@ def start_server(directory: Path) -> tuple[subprocess.Popen[bytes], str]:
     """
     (port,) = free_ports(1)
     shopify = shutil.which("toxiproxy-server")
-    words = [shopify] if shopify else [sys.executable, "-m", "raftkv", "toxiproxy"]
+    words = [shopify] if shopify else [*RAFTKV, "toxiproxy"]
     path = directory / "toxiproxy.log"
     with path.open("wb") as log:
         process = subprocess.Popen(
             [*words, "--host", LOOPBACK, "--port", str(port)], stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            process_group=0,
+            process_group=0, env=os.environ | search_path(),
         )  # fmt: skip
     deadline = time.monotonic() + BEGINS_WITHIN_S
     while not _answers(port):

@@ -9,13 +9,13 @@ import os
 import secrets
 import socket
 import subprocess
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from raftkv.cli.children import RAFTKV, search_path
 from raftkv.errors import ConfigError
 
 LOOPBACK: Final = "127.0.0.1"
@@ -141,7 +141,7 @@ def server_command(member: Member, members: Sequence[Member], extra: Sequence[st
     """
     peers = ",".join(f"{one.node_id}={LOOPBACK}:{one.peer_port}" for one in members)
     return [
-        sys.executable, "-m", "raftkv", "server", "--id", member.node_id,
+        *RAFTKV, "server", "--id", member.node_id,
         "--listen", f"{LOOPBACK}:{member.client_port}", "--peer-listen", f"{LOOPBACK}:{member.peer_port}",
         "--http-listen", f"{LOOPBACK}:{member.http_port}", *(["--peers", peers] if peers else []),
         "--data", str(member.data), *extra,
@@ -160,7 +160,7 @@ def spawn(
     with member.log.open("ab") as log:
         process = subprocess.Popen(
             server_command(member, members, extra), stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            process_group=0, env={**os.environ, **(env or {})},
+            process_group=0, env={**os.environ, **search_path(), **(env or {})},
         )  # fmt: skip
     member.pid_file.write_text(f"{process.pid}\n")
     return process

@@ -10,6 +10,7 @@ from typing import Final
 import pytest
 
 from chaos.cluster import Cluster
+from raftkv.cli.children import search_path
 from raftkv.cli.topology import server_command
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -50,7 +51,11 @@ class Releases:
         command = server_command(member, [] if "--join" in words else cluster.founders, words)
         with member.log.open("ab") as log:
             cluster.processes[place] = subprocess.Popen(
-                command, cwd=tree, stdout=log, stderr=log, env=os.environ | cluster.environment(place), process_group=0
+                command,
+                stdout=log,
+                stderr=log,
+                env=os.environ | cluster.environment(place) | search_path(tree),
+                process_group=0,
             )
 
     def found(self, cluster: Cluster, release: str) -> Cluster:

@@ -1,0 +1,25 @@
+"""Starts Python child processes so that they import the same raftkv as their parent.
+
+A bare ``python -m raftkv`` searches the working directory first. It would pick up a user's ``persistence.py``, or the
+uncompiled sources of a checkout in place of the installed package. Use the command and the environment together.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Final
+
+PYTHON: Final = (sys.executable, "-P")
+"""This interpreter, without the working directory or the script's directory on its module search path."""
+RAFTKV: Final = (*PYTHON, "-m", "raftkv")
+
+
+def search_path(source: Path | None = None) -> dict[str, str]:
+    """The environment variable that gives a child this process's module search path.
+
+    ``source`` is the tree of another raftkv version, which the child runs instead.
+    """
+    entries = [str(source), *sys.path] if source else sys.path
+    return {"PYTHONPATH": os.pathsep.join(str(Path(entry).resolve()) for entry in entries)}
