@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import inspect
 import os
+import secrets
 import sys
-from dataclasses import replace
 from importlib.metadata import version
 from io import BufferedReader, TextIOWrapper
 from pathlib import Path
@@ -22,22 +22,21 @@ from raftkv.cli.archive import app as archive_app
 from raftkv.cli.audit import audit
 from raftkv.cli.backup import app as backup_app
 from raftkv.cli.cluster import app as cluster_app
-from raftkv.cli.connection import CONNECT_TIMEOUT_S
 from raftkv.cli.ctl import EPILOG, ctl
 from raftkv.cli.diff import diff
+from raftkv.cli.endpoint import Endpoint
 from raftkv.cli.export import export
 from raftkv.cli.import_file import import_file
-from raftkv.cli.options import Database, Host, OutputFormat, Password, Port, User
+from raftkv.cli.options import Database, OutputFormat, connects
 from raftkv.cli.recover import recover
 from raftkv.cli.repair import repair
 from raftkv.cli.restore import restore
 from raftkv.cli.server import CONFIG, serve
 from raftkv.cli.snapshot import app as snapshot_app
-from raftkv.cli.tls_options import connects
 from raftkv.cli.users import app as users_app
 from raftkv.cli.wal import app as wal_app
 from raftkv.config import OTHER_FLAGS, SETTINGS, Setting, load
-from raftkv.config_values import YesNo, split_address
+from raftkv.config_values import YesNo
 from raftkv.errors import RaftKVError
 from raftkv.saved_text import MARK_BYTES, encoding_of
 
@@ -190,24 +189,17 @@ app.add_typer(snapshot_app, name="snapshot", rich_help_panel=RESCUE)
 
 
 # --------------------------------------------------------------------------- cli
-Address = Annotated[str, typer.Option("--address", metavar="HOST:PORT", help="In place of --host and --port.")]
-Timeout = Annotated[float, typer.Option("--timeout", min=0.001, max=86_400, help="Seconds that connecting may take.")]
 Several = Annotated[bool, typer.Option("--several", help="Read `del a get b` as two commands, not as three keys.")]
 
 
 @app.command("cli", context_settings={"allow_interspersed_args": False}, rich_help_panel=USE)
 @connects
 def _cli(
+    endpoint: Endpoint,
     command: Annotated[
         list[str] | None, typer.Argument(help="A command, or several: set a 1 get a.", show_default=False)
     ] = None,
-    port: Port = 7379,
-    host: Host = "127.0.0.1",
-    password: Password = "",
-    user: User = "",
     database: Database = "0",
-    address: Address = "",
-    timeout: Timeout = CONNECT_TIMEOUT_S,
     several: Several = False,
     style: Annotated[
         OutputFormat | None,
@@ -236,13 +228,12 @@ def _cli(
     """
     from raftkv.cli.shell import Options, Shell, run_prompt
 
-    host, port = _host_and_port(address) if address else (host, port)
     terminal = sys.stdout.isatty()
     chosen = style or (OutputFormat.PRETTY if terminal else OutputFormat.RAW)
     wide = chosen in (OutputFormat.JSON, OutputFormat.TABLE) if resp3 is None else resp3
     options = Options(
-        host, port, user=user, password=password, database=database, resp3=wide, style=chosen.value,
-        color=terminal and not no_color and not os.environ.get("NO_COLOR"), connect_timeout_s=timeout,
+        endpoint, database=database, resp3=wide, style=chosen.value,
+        color=terminal and not no_color and not os.environ.get("NO_COLOR"),
     )  # fmt: skip
     shell = Shell(options, sys.stdout.buffer)
     try:
@@ -252,24 +243,19 @@ def _cli(
             shell.execute_arguments(command, several=several)
         elif file not in (None, "-"):
             with Path(str(file)).open("rb") as source:
+                shell.connect()
                 shell.execute_lines(_lines(source))
         elif file == "-" or not sys.stdin.isatty():
+            shell.connect()
             shell.execute_lines(_lines(sys.stdin.buffer))
         else:
             raise typer.Exit(run_prompt(shell))
     except (RaftKVError, OSError, UnicodeError) as error:
-        print(f"raftkv cli: {error}", file=sys.stderr)
+        print(f"raftkv cli: {getattr(error, 'message', error)}", file=sys.stderr)
         raise typer.Exit(1) from None
     finally:
         shell.close()
     raise typer.Exit(1 if shell.failures else 0)
-
-
-def _host_and_port(address: str) -> tuple[str, int]:
-    try:
-        return split_address(address)
-    except ValueError as error:
-        raise typer.BadParameter(str(error), param_hint="--address") from None
 
 
 def _lines(source: Any) -> TextIOWrapper:
@@ -295,6 +281,7 @@ def _pipe(shell: Shell, timeout_s: float) -> int:
 @app.command("bench", rich_help_panel=USE)
 @connects
 def _bench(
+    endpoint: Endpoint,
     workloads: Annotated[
         str,
         typer.Option(
@@ -303,10 +290,6 @@ def _bench(
             help="Workloads, separated by commas: ping, set, get, incr, lpush, rpush, lpop, rpop, sadd, hset, hget, zadd, xadd.",
         ),
     ] = "set,get",
-    host: Host = "127.0.0.1",
-    port: Port = 7379,
-    password: Password = "",
-    user: User = "",
     clients: Annotated[int, typer.Option("--clients", "-c", help="Connections.")] = 50,
     pipeline: Annotated[int, typer.Option("--pipeline", "-P", help="Commands in flight on each connection.")] = 1,
     requests: Annotated[int, typer.Option("--requests", "-n", help="Commands of each workload.")] = 100_000,
@@ -321,34 +304,32 @@ def _bench(
 ) -> None:
     """Put load on a cluster, and report throughput, latency percentiles and errors of each workload.
 
-    The leader's port is the fastest.
+    Only successful commands count. The run uses keys of its own and removes them. The leader's port is the fastest.
     The load generator is written in Python, and reports how busy it was itself; benchmarks/loadgen is one in C.
     """
     from raftkv.cli import bench, probe
 
     names = [name for name in workloads.split(",") if name]
-    plan = bench.Plan(host, port, names[0] if names else "", clients, pipeline, requests, seconds, size, keyspace, seed, password, user)  # fmt: skip
+    first, run = names[0] if names else "", secrets.token_hex(6)
+    plan = bench.Plan(endpoint, first, clients, pipeline, requests, seconds, size, keyspace, seed, run)
     bench.check(plan, names, processes)
-    rows = []
+    endpoint.check()
+    status = probe.status((endpoint.host, endpoint.port), "fast_path", password=endpoint.password, user=endpoint.user)
+    form = (status or {}).get("fast_path", "")
     try:
-        for name in names:
-            result = bench.run_workload(replace(plan, workload=name), processes)
-            rows.append(bench.summary(name, result, processes))
+        code = bench.run(plan, names, processes, lambda rows: print(bench.report(rows, form, as_json=as_json)))
     except RaftKVError as error:
-        print(f"raftkv bench: {error}", file=sys.stderr)
+        print(f"raftkv bench: {error.message}", file=sys.stderr)
         raise typer.Exit(1) from None
-    status = probe.status((host, port), "fast_path", password=password, user=user) or {}
-    print(bench.report(rows, status.get("fast_path", ""), as_json=as_json))
-    failed = any(row["errors"] or not row["commands"] for row in rows)
-    raise typer.Exit(1 if failed else 0)
+    raise typer.Exit(code)
 
 
 # ------------------------------------------- what has modules of its own for its options
 app.command("ctl", context_settings={"allow_interspersed_args": False}, epilog=EPILOG, rich_help_panel=USE)(
     connects(ctl)
 )
-app.command("import", rich_help_panel=USE)(connects(import_file))
-app.command("export", rich_help_panel=USE)(connects(export))
+app.command("import", rich_help_panel=USE)(connects(import_file, alias="--to", retries=True))
+app.command("export", rich_help_panel=USE)(connects(export, alias="--from"))
 app.command("restore", rich_help_panel=KEEP)(restore)
 app.command("diff", rich_help_panel=KEEP)(diff)
 app.command("recover", rich_help_panel=RESCUE)(recover)

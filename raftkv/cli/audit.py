@@ -9,8 +9,8 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftkv.cli.connection import Connection, as_fields
-from raftkv.cli.options import Host, Password, Port, User
-from raftkv.config_values import join_address, split_address
+from raftkv.cli.endpoint import Endpoint
+from raftkv.config_values import split_address
 from raftkv.errors import RaftKVError
 
 TIMEOUT_S: Final = 15.0
@@ -21,12 +21,9 @@ _COLUMNS: Final = {
 
 
 def audit(
+    endpoint: Endpoint,
     refusals: Annotated[bool, typer.Option("--refusals", help="Who was refused, in place of the changes.")] = False,
     count: Annotated[int, typer.Option("--count", "-n", min=1, help="So many of the newest records.")] = 100,
-    port: Port = 7379,
-    host: Host = "127.0.0.1",
-    password: Password = "",
-    user: User = "",
     as_json: Annotated[bool, typer.Option("--json", help="One line of JSON for each record.")] = False,
 ) -> None:
     """Show who changed users, members and settings, at any member. Exit code 1 when one could not be asked."""
@@ -37,13 +34,14 @@ def audit(
     def ask(name: str, address: str, *words: str | int) -> Any:
         try:
             with Connection(*split_address(address), timeout_s=TIMEOUT_S) as connection:
-                connection.greet(user=user, password=password)
+                connection.greet(user=endpoint.user, password=endpoint.password)
                 return connection.ask(*words)
         except (RaftKVError, OSError, ValueError) as error:
             missing.append(f"raftkv audit: {name} is missing: {error if address else 'its address is not known'}")
             return []
 
-    first = join_address(host, port)
+    endpoint.check()
+    first = endpoint.address
     addresses = _members(ask(first, first, "RAFT.MEMBERS"))
     found = [as_fields(one) for name, at in addresses.items() for one in ask(name, at, "RAFT.AUDIT", book, count)]
     found = sorted(found, key=lambda one: one["time"])[-count:]

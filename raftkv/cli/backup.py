@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Final, NoReturn, Self
 
 import typer
 
-from raftkv.cli.options import Host, Password, Port, User
-from raftkv.cli.tls_options import connects
+from raftkv.cli.endpoint import Endpoint
+from raftkv.cli.options import connects
 from raftkv.clock import SystemClock
 from raftkv.errors import RaftKVError
 
@@ -42,6 +42,7 @@ AsJson = Annotated[bool, typer.Option("--json", help="One JSON object on standar
 @app.callback()
 @connects
 def backup(
+    endpoint: Endpoint,
     context: typer.Context,
     output: Annotated[
         str,
@@ -53,10 +54,6 @@ def backup(
             show_default=False,
         ),
     ] = "",
-    port: Port = 7379,
-    host: Host = "127.0.0.1",
-    password: Password = "",
-    user: User = "",
     stale: Annotated[
         bool,
         typer.Option(
@@ -80,7 +77,7 @@ def backup(
 
     began = time.monotonic()
     try:
-        with RemoteSnapshot(host, port, user=user, password=password, stale=stale) as remote:
+        with RemoteSnapshot(endpoint, stale=stale) as remote:
             read = _shown(remote.read, remote.origin.snapshot_bytes) if sys.stderr.isatty() else remote.read
             if output == "-":
                 info = files.stream(_to_stdout, remote.origin, read)
@@ -180,13 +177,12 @@ class RemoteSnapshot:
     A connection that breaks is made anew; what was read is not read again.
     """
 
-    def __init__(self, host: str, port: int, *, user: str, password: str, stale: bool) -> None:
+    def __init__(self, endpoint: Endpoint, *, stale: bool) -> None:
         """Raises ReplyError, OSError."""
         from raftkv.cli.connection import as_fields
         from raftkv.offline.backup import Origin
 
-        self._address = host, port
-        self._user, self._password = user, password
+        self._endpoint = endpoint
         taken_ms = SystemClock().wall_ms()
         with self._connect(BEGIN_S) as connection:
             begun = as_fields(connection.ask("RAFT.BACKUP", "BEGIN", *(["STALE"] if stale else [])))
@@ -219,15 +215,7 @@ class RemoteSnapshot:
                 return data
 
     def _connect(self, timeout_s: float) -> Connection:
-        from raftkv.cli.connection import Connection
-
-        host, port = self._address
-        try:
-            connection = Connection(host, port, timeout_s=timeout_s)
-        except OSError as error:
-            raise ConnectionError(f"cannot connect to {host}:{port}: {error.strerror or error}") from error
-        connection.greet(user=self._user, password=self._password)
-        return connection
+        return self._endpoint.connect(timeout_s)
 
     def _drop(self) -> None:
         if self._connection is not None:

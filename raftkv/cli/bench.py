@@ -13,21 +13,26 @@ from __future__ import annotations
 
 import asyncio
 import json
+import mmap
 import random
+import signal
 import time
 from array import array
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from multiprocessing import get_context
 from ssl import SSLContext
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 import hiredis
 import uvloop
 
 from raftkv.cli import tls
+from raftkv.cli.endpoint import Endpoint
 from raftkv.cli.resp import encode
 from raftkv.errors import ConfigError, RaftKVError
 from raftkv.tls.mistakes import explain, is_mistake
@@ -39,32 +44,50 @@ BUSY: Final = 0.9
 """Share of a core from which on the generator is likely to be the limit."""
 PERCENTILES: Final = (50.0, 95.0, 99.0, 99.9)
 
-Maker = Callable[[int, bytes], bytes]
-"""(number of the key, value) to an encoded command."""
+WATCH_S: Final = 0.05
+DELETE_KEYS: Final = 500
+CONTAINERS: Final = 1000
+NOT_EXECUTED: Final = frozenset({"cannot connect", "MOVED", "NOAUTH", "NOPERM"})
 
-WORKLOADS: Final[dict[str, Maker]] = {
-    "ping": lambda _key, _value: encode(["PING"]),
-    "set": lambda key, value: encode(["SET", f"key:{key:012d}", value]),
-    "get": lambda key, _value: encode(["GET", f"key:{key:012d}"]),
-    "incr": lambda key, _value: encode(["INCR", f"counter:{key:012d}"]),
-    "lpush": lambda key, value: encode(["LPUSH", f"list:{key % 1000:012d}", value]),
-    "rpush": lambda key, value: encode(["RPUSH", f"list:{key % 1000:012d}", value]),
-    "lpop": lambda key, _value: encode(["LPOP", f"list:{key % 1000:012d}"]),
-    "rpop": lambda key, _value: encode(["RPOP", f"list:{key % 1000:012d}"]),
-    "sadd": lambda key, _value: encode(["SADD", f"set:{key % 1000:012d}", f"member:{key}"]),
-    "hset": lambda key, value: encode(["HSET", f"hash:{key % 1000:012d}", f"field:{key}", value]),
-    "hget": lambda key, _value: encode(["HGET", f"hash:{key % 1000:012d}", f"field:{key}"]),
-    "zadd": lambda key, _value: encode(["ZADD", f"zset:{key % 1000:012d}", key, f"member:{key}"]),
-    "xadd": lambda key, value: encode(["XADD", f"stream:{key % 1000:012d}", "*", "message", value]),
+
+class Workload(NamedTuple):
+    """One command under load."""
+
+    words: Callable[[str, int, bytes], list[bytes | str | int]]
+    """Makes the command from a key, a random number and a value."""
+    family: str = "key"
+    creates: bool = True
+
+    def key(self, run: str, number: int) -> str:
+        """The run's random id keeps its keys apart from the user's."""
+        index = number if self.family in {"key", "counter"} else number % CONTAINERS
+        return f"{self.family}:bench-{run}:{index:012d}"
+
+
+WORKLOADS: Final = {
+    "ping": Workload(lambda _key, _n, _value: ["PING"], creates=False),
+    "set": Workload(lambda key, _n, value: ["SET", key, value]),
+    "get": Workload(lambda key, _n, _value: ["GET", key], creates=False),
+    "incr": Workload(lambda key, _n, _value: ["INCR", key], "counter"),
+    "lpush": Workload(lambda key, _n, value: ["LPUSH", key, value], "list"),
+    "rpush": Workload(lambda key, _n, value: ["RPUSH", key, value], "list"),
+    "lpop": Workload(lambda key, _n, _value: ["LPOP", key], "list", creates=False),
+    "rpop": Workload(lambda key, _n, _value: ["RPOP", key], "list", creates=False),
+    "sadd": Workload(lambda key, n, _value: ["SADD", key, f"member:{n}"], "set"),
+    "hset": Workload(lambda key, n, value: ["HSET", key, f"field:{n}", value], "hash"),
+    "hget": Workload(lambda key, n, _value: ["HGET", key, f"field:{n}"], "hash", creates=False),
+    "zadd": Workload(lambda key, n, _value: ["ZADD", key, n, f"member:{n}"], "zset"),
+    "xadd": Workload(lambda key, _n, value: ["XADD", key, "*", "message", value], "stream"),
 }
+_SIGNALS: Final = mmap.mmap(-1, 1)
+"""Nonzero after a request to stop. Forked workers share this memory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
     """What one process does for one workload."""
 
-    host: str
-    port: int
+    endpoint: Endpoint
     workload: str
     clients: int
     pipeline: int
@@ -75,8 +98,8 @@ class Plan:
     value_bytes: int
     keyspace: int
     seed: int
-    password: str = ""
-    user: str = ""
+    run: str
+    """A random id in the name of every key."""
 
 
 @dataclass(slots=True)
@@ -84,7 +107,9 @@ class Result:
     """What came of it."""
 
     latencies_us: array[int] = field(default_factory=lambda: array("I"))
-    """One for each command that was answered, errors included."""
+    """One for each command that succeeded."""
+    sent: dict[int, int] = field(default_factory=dict)
+    """The number of commands sent with each seed."""
     errors: Counter[str] = field(default_factory=Counter)
     """Kind (code of the error reply, or ``connection lost``) to number of commands."""
     elapsed_s: float = 0.0
@@ -95,8 +120,15 @@ class Result:
         """Take in what another process did at the same time."""
         self.latencies_us.extend(other.latencies_us)
         self.errors.update(other.errors)
+        self.sent.update(other.sent)
         self.elapsed_s = max(self.elapsed_s, other.elapsed_s)
         self.cpu_s += other.cpu_s
+
+
+def _numbers(seed: int, keyspace: int) -> Iterator[int]:
+    draw = random.Random(seed).random  # noqa: S311 -- chooses keys, reproducibly; protects nothing
+    while True:
+        yield int(draw() * keyspace)
 
 
 class _Load:
@@ -107,18 +139,19 @@ class _Load:
         self.left = plan.requests
         self.deadline = time.perf_counter() + plan.seconds if plan.seconds else float("inf")
         self.result = Result()
-        self._random = random.Random(plan.seed)  # noqa: S311 -- chooses keys, reproducibly; protects nothing
+        self._numbers = _numbers(plan.seed, plan.keyspace)
         self._value = b"x" * plan.value_bytes
-        self._make = WORKLOADS[plan.workload]
+        self._workload = WORKLOADS[plan.workload]
+        self.last_reply = time.perf_counter()
 
     def batch(self) -> tuple[bytes, int]:
         """The next commands as bytes, and how many; none when the work is done."""
         count = min(self.plan.pipeline, self.left)
-        if count <= 0 or time.perf_counter() >= self.deadline:
+        if count <= 0 or _SIGNALS[0] or time.perf_counter() >= self.deadline:
             return b"", 0
         self.left -= count
-        draw, space, make, value = self._random.random, self.plan.keyspace, self._make, self._value
-        return b"".join([make(int(draw() * space), value) for _ in range(count)]), count
+        words, key, run, value = self._workload.words, self._workload.key, self.plan.run, self._value
+        return b"".join([encode(words(key(run, n), n, value)) for n in islice(self._numbers, count)]), count
 
 
 class _Client(asyncio.Protocol):
@@ -147,7 +180,7 @@ class _Client(asyncio.Protocol):
             self._send()
 
     def data_received(self, data: bytes) -> None:
-        now = time.perf_counter()
+        now = self._load.last_reply = time.perf_counter()
         reader = self._reader
         reader.feed(data)
         result = self._load.result
@@ -155,9 +188,10 @@ class _Client(asyncio.Protocol):
             if not self._greeted:
                 self._greet(reply)
                 continue
-            result.latencies_us.append(int((now - self._sent_at) * 1e6))
             if isinstance(reply, hiredis.ReplyError):
                 result.errors[str(reply).partition(" ")[0]] += 1
+            else:
+                result.latencies_us.append(int((now - self._sent_at) * 1e6))
             self._pending -= 1
             self.answered = True
         if self._greeted and self._pending == 0:
@@ -194,24 +228,31 @@ class _Client(asyncio.Protocol):
 async def _client(load: _Load, context: SSLContext | None) -> None:
     """One client until the work is done: connects, and connects again when it was cut off."""
     loop = asyncio.get_running_loop()
-    greeting = encode(["AUTH", *filter(None, [load.plan.user]), load.plan.password]) if load.plan.password else b""
+    greeting = (
+        encode(["AUTH", *filter(None, [load.plan.endpoint.user]), load.plan.endpoint.password])
+        if load.plan.endpoint.password
+        else b""
+    )
     failures = 0
     while failures < RECONNECTS_MAX:
         try:
-            _, client = await loop.create_connection(
-                lambda: _Client(load, greeting), load.plan.host, load.plan.port, ssl=context
+            transport, client = await loop.create_connection(
+                lambda: _Client(load, greeting), load.plan.endpoint.host, load.plan.endpoint.port, ssl=context
             )
         except OSError as error:
             if is_mistake(error):
-                raise RaftKVError(f"{load.plan.host}:{load.plan.port}: {explain(error)}") from None
+                raise RaftKVError(f"{load.plan.endpoint.host}:{load.plan.endpoint.port}: {explain(error)}") from None
             load.result.errors["cannot connect"] += 1
             failures += 1
         else:
-            await client.closed
+            try:
+                await client.closed
+            finally:
+                transport.abort()
             if client.finished:
                 return
             failures = 0 if client.answered else failures + 1
-        if load.left <= 0 or time.perf_counter() >= load.deadline:
+        if load.left <= 0 or _SIGNALS[0] or time.perf_counter() >= load.deadline:
             return
         await asyncio.sleep(RECONNECT_DELAY_S)
 
@@ -219,7 +260,14 @@ async def _client(load: _Load, context: SSLContext | None) -> None:
 async def _all_clients(plan: Plan) -> Result:
     load, context = _Load(plan), tls.context()
     cpu, began = time.process_time(), time.perf_counter()
-    await asyncio.gather(*(_client(load, context) for _ in range(plan.clients)))
+    clients = asyncio.gather(*(_client(load, context) for _ in range(plan.clients)))
+    while not (await asyncio.wait([clients], timeout=WATCH_S))[0]:
+        if time.perf_counter() - load.last_reply > plan.endpoint.timeout_s:
+            load.result.errors["timeout"] += 1
+            clients.cancel()
+    with suppress(asyncio.CancelledError):
+        await clients
+    load.result.sent[plan.seed] = plan.requests - load.left
     load.result.elapsed_s = time.perf_counter() - began
     load.result.cpu_s = time.process_time() - cpu
     return load.result
@@ -248,7 +296,7 @@ def run_workload(plan: Plan, processes: int) -> Result:
     if processes == 1:
         return run_plan(plan)
     total = Result()
-    with ProcessPoolExecutor(processes, mp_context=get_context("spawn")) as pool:
+    with ProcessPoolExecutor(processes, mp_context=get_context("fork")) as pool:
         for result in pool.map(run_plan, split(plan, processes)):
             total.add(result)
     return total
@@ -310,3 +358,59 @@ def check(plan: Plan, workloads: Sequence[str], processes: int) -> None:
             raise ConfigError(f"{option} is {number}; allowed: 1 or more")
     if processes > plan.clients:
         raise ConfigError(f"--processes is {processes}, more than --clients {plan.clients}")
+
+
+def _keys(plan: Plan, results: Sequence[tuple[str, Result]]) -> set[str]:
+    """The keys that may exist, drawn again from the seeds. This needs no SCAN through the user's data."""
+    keys: set[str] = set()
+    for name, result in results:
+        workload = WORKLOADS[name]
+        if workload.creates and (result.latencies_us or result.errors.keys() - NOT_EXECUTED):
+            for seed, count in result.sent.items():
+                numbers = set(islice(_numbers(seed, plan.keyspace), count))
+                keys.update(workload.key(plan.run, number) for number in numbers)
+    return keys
+
+
+def _remove(plan: Plan, keys: list[str]) -> None:
+    """Delete the keys, with retries during an election. A signal from now on gives up."""
+    _SIGNALS[0] = 0
+    timeout_s = plan.endpoint.timeout_s
+    deadline = time.monotonic() + timeout_s
+    while keys:
+        try:
+            with plan.endpoint.connect(timeout_s) as connection:
+                while keys and not _SIGNALS[0]:
+                    connection.ask("DEL", *keys[-DELETE_KEYS:])
+                    del keys[-DELETE_KEYS:]
+                    deadline = time.monotonic() + timeout_s
+            problem = "interrupted"
+        except (OSError, RaftKVError) as error:
+            problem = str(error)
+        if keys and (_SIGNALS[0] or time.monotonic() >= deadline):
+            raise RaftKVError(f"keys that match *:bench-{plan.run}:* are left behind: {problem}")
+        time.sleep(RECONNECT_DELAY_S if keys else 0)
+
+
+def run(plan: Plan, names: Sequence[str], processes: int, show: Callable[[list[dict[str, object]]], None]) -> int:
+    """Run the workloads, show their figures and remove their keys, also after a signal. Returns the exit code."""
+
+    def stop(number: int, _frame: object) -> None:
+        _SIGNALS[0] = number
+
+    results: list[tuple[str, Result]] = []
+    before = {number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    try:
+        for name in names:
+            results.append((name, run_workload(replace(plan, workload=name), processes)))
+            if _SIGNALS[0] or not results[-1][1].errors.keys().isdisjoint({"cannot connect", "timeout"}):
+                break
+        code = 128 + _SIGNALS[0] if _SIGNALS[0] else int(any(one.errors or not one.latencies_us for _, one in results))
+        show([summary(name, result, processes) for name, result in results])
+        return code
+    finally:
+        try:
+            _remove(plan, list(_keys(plan, results)))
+        finally:
+            for number, handler in before.items():
+                signal.signal(number, handler)

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 
 import typer
 
-from raftkv.cli.options import Host, Password, Port, User
-from raftkv.cli.tls_options import connects
+from raftkv.cli.endpoint import Endpoint
+from raftkv.cli.options import connects
 from raftkv.errors import RaftKVError
 
 if TYPE_CHECKING:
@@ -34,30 +34,16 @@ Wait = Annotated[
 ]
 WaitFor = Annotated[float, typer.Option("--wait-timeout", help="Seconds for which --wait waits.")]
 WAIT_S: Final = 600.0
+RETRY_S: Final = 15.0
+STATUS_S: Final = 3.0
+AsJson = Annotated[bool, typer.Option("--json", help="Answer with JSON.")]
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """The options that all commands have: whom to ask, and how to answer."""
+    """The output format of a command."""
 
-    port: Port = 7379
-    host: Host = "127.0.0.1"
-    password: Password = ""
-    user: User = ""
-    timeout: Annotated[
-        float, typer.Option("--timeout", help="Seconds for which a request is repeated that was certainly not done.")
-    ] = 15.0
-    as_json: Annotated[bool, typer.Option("--json", help="Answer with JSON.")] = False
-
-    def admin(self) -> Admin:
-        """Somebody who asks the cluster."""
-        from raftkv.cli.members import Admin
-        from raftkv.config_values import join_address
-
-        if self.timeout <= 0:
-            raise typer.BadParameter("more than 0 seconds are needed", param_hint="--timeout")
-        address = join_address(self.host, self.port)
-        return Admin(address, timeout_s=self.timeout, user=self.user, password=self.password)
+    as_json: AsJson = False
 
     def answer(self, group: Group, text: str, **more: object) -> None:
         """``text`` for people, or the members and ``more`` as JSON."""
@@ -76,10 +62,15 @@ def _command(name: str) -> Callable[[Callable[..., None]], None]:
         common = inspect.signature(Link, eval_str=True).parameters.values()
         own = list(inspect.signature(run, locals={"Admin": object}, eval_str=True).parameters.values())[2:]
 
-        def call(**given: Any) -> None:
+        def call(endpoint: Endpoint, **given: Any) -> None:
+            from raftkv.cli.members import Admin
+
             link = Link(**{one.name: given.pop(one.name) for one in fields(Link)})
             try:
-                admin = link.admin()
+                endpoint.check()
+                admin = Admin(
+                    endpoint.address, timeout_s=endpoint.timeout_s, user=endpoint.user, password=endpoint.password
+                )
                 try:
                     run(admin, link, **given)
                 finally:
@@ -93,18 +84,30 @@ def _command(name: str) -> Callable[[Callable[..., None]], None]:
         call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # what inspect.signature reads
         call.__annotations__ = {one.name: one.annotation for one in parameters}
         call.__doc__ = run.__doc__
-        app.command(name)(connects(call))
+        app.command(name)(connects(call, timeout_s=RETRY_S, retries=True))
 
     return declare
 
 
-@_command("status")
-def _status(admin: Admin, link: Link) -> None:
-    """Show who belongs to the cluster, who leads, how far each member is, and the cluster version."""
-    from raftkv.cli.members import summary, table
+def _status(endpoint: Endpoint, as_json: AsJson = False) -> None:
+    """Show whether the cluster is healthy, degraded or unavailable, why, and the state of each member.
 
-    group = admin.look()
-    link.answer(group, f"{summary(group)}\n\n{table(group)}")
+    Exit code 1 when writes cannot succeed, or when the node cannot be asked.
+    """
+    from raftkv.cli.health import UNAVAILABLE
+    from raftkv.cli.members import health_text
+    from raftkv.cli.survey import check_health
+
+    try:
+        health = check_health(endpoint)
+    except (RaftKVError, OSError) as error:
+        _fail(error)
+    fields = {"health": health.verdict, "reasons": health.reasons} | health.membership
+    print(json.dumps(fields) if as_json else health_text(health))
+    raise typer.Exit(int(health.verdict == UNAVAILABLE))
+
+
+app.command("status")(connects(_status, timeout_s=STATUS_S, retries=True))
 
 
 @_command("add")

@@ -11,7 +11,8 @@ import typer
 
 from raftkv.cli import users, verbs
 from raftkv.cli.connection import Connection, ReplyError
-from raftkv.cli.options import Database, Host, OutputFormat, Password, Port, User
+from raftkv.cli.endpoint import Endpoint
+from raftkv.cli.options import Database, OutputFormat
 from raftkv.cli.resp import Map, Status, Value
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 
@@ -28,13 +29,10 @@ _OF_A_NODE: Final = frozenset({b"node", b"role", b"self", b"client_address", b"p
 
 
 def ctl(
+    endpoint: Endpoint,
     words: Annotated[
         list[str], typer.Argument(metavar="WORDS", help="A verb and its arguments: see below.", show_default=False)
     ],
-    port: Port = 7379,
-    host: Host = "127.0.0.1",
-    password: Password = "",
-    user: User = "",
     database: Database = "0",
     style: Annotated[
         OutputFormat | None, typer.Option("--format", help="Default: table for stats, cluster and users, else raw.")
@@ -47,16 +45,17 @@ def ctl(
     from raftkv.cli.render import render
 
     call = verbs.read(words, database)
+    connection = endpoint.connect()
     try:
-        with Connection(host, port) as connection:
-            connection.greet(user=user, password=password, resp3=True)
+        with connection:
+            connection.greet(resp3=True)
             _select(connection, call.database)
             try:
                 reply = _carry_out(connection, call)
             except OSError as error:
                 raise UnknownOutcomeError(f"{error}; the command may have taken effect") from None
     except (RaftKVError, OSError) as error:
-        print(f"raftkv ctl: {host}:{port}: {error}", file=sys.stderr)
+        print(f"raftkv ctl: {endpoint.address}: {error}", file=sys.stderr)
         raise typer.Exit(1) from None
     chosen = style or (OutputFormat.TABLE if call.verb in _TABLES else OutputFormat.RAW)
     sys.stdout.buffer.write(render(reply, chosen.value))

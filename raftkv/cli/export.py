@@ -4,31 +4,23 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from raftkv.cli.connection import Connection
+from raftkv.cli.endpoint import Endpoint
 from raftkv.cli.import_file import EXIT_FAILED, RedisPassword
-from raftkv.cli.options import Password, User
-from raftkv.config_values import split_address
 from raftkv.errors import RaftKVError
 
 SILENCE_S: Final = 120.0
 
 
 def export(
+    endpoint: Endpoint,
     to: Annotated[
         str, typer.Argument(metavar="FILE|URL", help="An RDB file to write, or redis://USER:PASSWORD@HOST:PORT.")
     ],
-    source: Annotated[
-        str, typer.Option("--from", metavar="HOST:PORT", help="Any node of the cluster.")
-    ] = "127.0.0.1:7379",
-    password: Password = "",
-    user: User = "",
     redis_password: RedisPassword = "",
     database: Annotated[
         list[str] | None,
@@ -50,7 +42,7 @@ def export(
     try:
         chosen = parse_databases(database or ())
         remote = Remote(to, redis_password) if "://" in to else None
-        with _connected(source, user, password) as node:
+        with endpoint.connect(SILENCE_S) as node:
             if remote is None:
                 report = exporter.to_file(node, Path(to))
             else:
@@ -60,14 +52,3 @@ def export(
         raise typer.Exit(EXIT_FAILED) from None
     unit = "bytes" if remote is None else "keys"
     print(json.dumps(report) if as_json else f"exported {report[unit]:,} {unit} to {report['to']}")
-
-
-@contextmanager
-def _connected(address: str, user: str, password: str) -> Iterator[Connection]:
-    try:
-        node = Connection(*split_address(address), timeout_s=SILENCE_S)
-    except OSError as error:
-        raise RaftKVError(f"cannot connect to {address}: {error}; --from names a node") from None
-    with node:
-        node.greet(user=user, password=password)
-        yield node

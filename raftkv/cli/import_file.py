@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import sys
 from contextlib import nullcontext
+from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from raftkv.cli.options import Password, User
-from raftkv.config_values import split_address
+from raftkv.cli.endpoint import Endpoint
 from raftkv.errors import RaftKVError
 
 EXIT_FAILED: Final = 1
@@ -30,6 +30,7 @@ Follow = Annotated[
 
 
 def import_file(
+    endpoint: Endpoint,
     file: Annotated[
         str,
         typer.Argument(
@@ -38,9 +39,6 @@ def import_file(
             "a running Redis: redis://USER:PASSWORD@HOST:PORT, or rediss:// for TLS.",
         ),
     ],
-    to: Annotated[str, typer.Option("--to", metavar="HOST:PORT", help="Any node of the cluster.")] = "127.0.0.1:7379",
-    password: Password = "",
-    user: User = "",
     skip_unsupported: Annotated[
         bool,
         typer.Option("--skip-unsupported", help="Leave out what raftkv does not have, and name it."),
@@ -69,10 +67,12 @@ def import_file(
 
     if follow and "://" not in file:
         raise typer.BadParameter("--follow takes a running Redis: redis://HOST:PORT")
+    to, user, password = endpoint.address, endpoint.user, endpoint.password
     try:
-        split_address(to)
         chosen = parse_databases(database or ())
         remote = Remote(file, redis_password) if "://" in file else None
+        if remote is not None or Path(file).is_file() or Path(file).is_dir() or file == "-":
+            endpoint.check()  # a source that cannot be read is reported first
         if remote is not None:
             chosen = remote.databases(chosen)
             with importer.Sender(to, user, password) as sender:

@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from raftkv.cli import tables, tls
+from raftkv.cli.health import FAILED, Health
 from raftkv.client import RaftKV
 from raftkv.client.words import report
 from raftkv.config import PEER_PORT_OFFSET
@@ -169,8 +170,23 @@ def describe(member: Fields) -> str:
 
 
 # ---------------------------------------------------------------- what is shown
+def health_text(health: Health) -> str:
+    """The output of ``status``: verdict, reasons, summary and table."""
+    first, *rest = [one if one.isprintable() else ascii(one) for one in health.reasons] or ["all members are up"]
+    if health.eventual_at:
+        rest.append(f"eventual databases still serve reads and writes at {', '.join(health.eventual_at)}")
+    members = [
+        one | {"connected": 0, "role": one["state"], "lag": -1}
+        if one["state"] in FAILED and one["role"] != "none"
+        else one
+        for one in health.membership["members"]
+    ]
+    group = Group(health.membership | {"members": members})
+    return "\n".join([f"{health.verdict}: {first}", *(f"  {one}" for one in rest), summary(group), "", table(group)])
+
+
 def summary(group: Group) -> str:
-    """The first line of ``status``."""
+    """The cluster's id, leader, size and version in one line."""
     fields = group.fields
     learners = len(group.members) - group.voters
     leader = fields["leader_id"] or "none"

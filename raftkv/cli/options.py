@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import inspect
+import sys
+from collections.abc import Callable
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, Any, Final
 
 import typer
 
-from raftkv.config_values import PORT_MAX, Integer
+from raftkv.cli import tls_options
+from raftkv.cli.endpoint import TIMEOUT_S, ConnectError, Endpoint
+from raftkv.config_values import PORT_MAX, Integer, split_address
+from raftkv.errors import AuthError
+
+DEFAULT_PORT: Final = 7379
+TIMEOUT_S_MAX: Final = 86_400.0
 
 
 class OutputFormat(StrEnum):
@@ -21,21 +30,106 @@ class OutputFormat(StrEnum):
 
 def _port(given: str | int) -> int:
     if str(given).startswith("tcp://"):  # RAFTKV_PORT as Kubernetes sets it for a Service called raftkv: not for us
-        return 7379
+        return DEFAULT_PORT
     try:
         return Integer(1, PORT_MAX).read(given)
     except ValueError:
         raise typer.BadParameter(f"'{given}' is not a number from 1 to {PORT_MAX}") from None
 
 
-Port = Annotated[
-    int, typer.Option("--port", "-p", envvar="RAFTKV_PORT", parser=_port, metavar="PORT", help="Port of any node.")
-]
 Database = Annotated[str, typer.Option("--db", "-n", help="Number or name of a database.")]
-Host = Annotated[str, typer.Option("--host", "-h", envvar="RAFTKV_HOST", help="Host of any node.")]
-Password = Annotated[
-    str, typer.Option("--pass", "-a", envvar=["REDISCLI_AUTH", "RAFTKV_PASSWORD"], help="Password.", show_default=False)
-]
-User = Annotated[
-    str, typer.Option("--user", envvar="RAFTKV_USER", help="User, if not the default one.", show_default=False)
-]
+
+
+def _parameter(name: str, kind: Any, default: object, *flags: str, **details: Any) -> inspect.Parameter:
+    option = typer.Option(*flags, rich_help_panel="Connection", show_default=bool(default), **details)
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, option])
+
+
+def _parameters(alias: str, timeout_s: float, *, retries: bool) -> list[inspect.Parameter]:
+    waits = "Seconds to wait for the node" + (", and to retry what was certainly not done." if retries else ".")
+    addresses = filter(None, ["--address", alias])
+    passwords = ["REDISCLI_AUTH", "RAFTKV_PASSWORD"]
+    return [
+        _parameter("node_address", str, "", *addresses, metavar="HOST:PORT", help="Any node; overrides -h and -p."),
+        _parameter(
+            "node_host",
+            str,
+            "127.0.0.1",
+            "--host",
+            "-h",
+            envvar="RAFTKV_HOST",
+            metavar="HOST[:PORT]",
+            help="Host of any node.",
+        ),
+        _parameter(
+            "node_port",
+            int,
+            DEFAULT_PORT,
+            "--port",
+            "-p",
+            envvar="RAFTKV_PORT",
+            parser=_port,
+            metavar="PORT",
+            help="Its port.",
+        ),
+        _parameter("node_user", str, "", "--user", envvar="RAFTKV_USER", help="User, if not the default one."),
+        _parameter("node_password", str, "", "--pass", "--password", "-a", envvar=passwords, help="Password."),
+        _parameter("node_timeout", float, timeout_s, "--timeout", help=waits),
+    ]
+
+
+def _is_flag(context: typer.Context, name: str) -> bool:
+    source = context.get_parameter_source(name)
+    return source is not None and source.name == "COMMANDLINE"
+
+
+def _host_and_port(context: typer.Context, address: str, host: str, port: int) -> tuple[str, int]:
+    """A flag wins over a variable."""
+    try:
+        if address:
+            return split_address(address)
+        if host.count(":") != 1 and "]:" not in host:
+            return host.removeprefix("[").removesuffix("]"), port
+        host, own_port = split_address(host)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--address" if address else "--host") from None
+    if not _is_flag(context, "node_port"):
+        return host, own_port
+    if _is_flag(context, "node_host") and own_port != port:
+        raise typer.BadParameter(f"--host names port {own_port}, not {port}", param_hint="--port")
+    return host, port
+
+
+def connects(
+    command: Callable[..., None], *, alias: str = "", timeout_s: float = TIMEOUT_S, retries: bool = False
+) -> Callable[..., None]:
+    """Give ``command`` the connection options. It receives them as ``endpoint``, and its connection errors are printed.
+
+    ``alias`` is another name for ``--address``. With ``retries``, an explicit ``--timeout`` waits for a node to start.
+    """
+    own = inspect.signature(command, eval_str=True).parameters
+
+    def call(**given: Any) -> None:
+        context = given["context"] if "context" in own else given.pop("context")
+        host, port = _host_and_port(context, *(given.pop(f"node_{name}") for name in ("address", "host", "port")))
+        if not (timeout := min(given.pop("node_timeout"), TIMEOUT_S_MAX)) > 0:
+            raise typer.BadParameter("more than 0 seconds are needed", param_hint="--timeout")
+        retry = retries and _is_flag(context, "node_timeout")
+        endpoint = Endpoint(host, port, given.pop("node_user"), given.pop("node_password"), timeout, retry)
+        try:
+            command(endpoint=endpoint, **given)
+        except (ConnectError, AuthError) as error:
+            while context.parent.parent is not None:
+                context = context.parent
+            print(f"raftkv {context.info_name}: {getattr(error, 'message', error)}", file=sys.stderr)
+            raise typer.Exit(1) from None
+
+    parameters = [
+        inspect.Parameter("context", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context),
+        *(one.replace(kind=one.KEYWORD_ONLY) for name, one in own.items() if name not in {"context", "endpoint"}),
+        *_parameters(alias, timeout_s, retries=retries),
+    ]
+    call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # what inspect.signature reads
+    call.__annotations__ = {one.name: one.annotation for one in parameters}
+    call.__doc__ = command.__doc__
+    return tls_options.connects(call)

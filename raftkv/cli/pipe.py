@@ -92,6 +92,8 @@ class _Pump:
                 return
             self.outcome.replies += 1
             if isinstance(reply, hiredis.ReplyError):
+                if str(reply).startswith("NOAUTH"):
+                    raise PermissionError("a password is required (NOAUTH); use --pass or set RAFTKV_PASSWORD")
                 self.outcome.errors += 1
                 if len(self.outcome.first_errors) < ERRORS_KEPT:
                     self.outcome.first_errors.append(str(reply))

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from raftkv.cli.connection import CONNECT_TIMEOUT_S, Connection
+from raftkv.cli.connection import Connection
+from raftkv.cli.endpoint import ConnectError, Endpoint
 from raftkv.cli.render import Format, is_text, render
 from raftkv.cli.resp import ErrorText, Push, Value, encode, split_line
 from raftkv.cli.several import ARGUMENTS, is_one, split
@@ -26,15 +27,11 @@ _SECRET_LINE: Final = re.compile(
 class Options:
     """What the user asked for."""
 
-    host: str
-    port: int
-    user: str = ""
-    password: str = ""
+    endpoint: Endpoint
     database: str = "0"
     resp3: bool = False
     style: Format = "raw"
     color: bool = False
-    connect_timeout_s: float = CONNECT_TIMEOUT_S
 
 
 class Shell:
@@ -53,12 +50,9 @@ class Shell:
         """The open connection, or a new one. Raises OSError and RaftKVError."""
         if self._connection is None:
             options = self.options
-            made = Connection(options.host, options.port, timeout_s=options.connect_timeout_s)
-            made.stream.settimeout(None)  # a reply may take as long as it likes: BLPOP
+            made = options.endpoint.connect(require_login=False)
             try:
-                made.greet(
-                    user=options.user, password=options.password, database=self.database, resp3=options.resp3
-                )  # fmt: skip
+                made.greet(database=self.database, resp3=options.resp3)
             except BaseException:
                 made.close()
                 raise
@@ -81,13 +75,19 @@ class Shell:
             while isinstance(reply, Push):
                 self._show(reply, words)
                 reply = connection.read()
+        except ConnectError as error:
+            self._complain(str(error))
+            return False
         except (OSError, ProtocolError) as error:
             self.close()
-            self._complain(f"{self.options.host}:{self.options.port}: {getattr(error, 'strerror', None) or error}")
+            self._complain(f"{self.options.endpoint.address}: {getattr(error, 'strerror', None) or error}")
             return False
         except KeyboardInterrupt:  # the reply may still come: this connection's stream is no use any more
             self.close()
             self._complain("interrupted; the command may have taken effect")
+            return False
+        if isinstance(reply, ErrorText) and reply.startswith("NOAUTH"):
+            self._complain(self.options.endpoint.missing_password().message)
             return False
         self._show(reply, words)
         if isinstance(reply, ErrorText):
@@ -214,4 +214,4 @@ def run_prompt(shell: Shell) -> int:
 def _prompt_text(shell: Shell) -> str:
     options = shell.options
     database = f"[{shell.database}]" if shell.database != "0" else ""
-    return f"{options.host}:{options.port}{database}{'(TX)' if shell.in_transaction else ''}> "
+    return f"{options.endpoint.address}{database}{'(TX)' if shell.in_transaction else ''}> "

@@ -12,8 +12,8 @@ from typing import Annotated, Any
 import typer
 
 from raftkv.cli.connection import Connection
-from raftkv.cli.options import Host, Password, Port, User
-from raftkv.cli.tls_options import connects
+from raftkv.cli.endpoint import Endpoint
+from raftkv.cli.options import connects
 from raftkv.errors import RaftKVError
 
 app = typer.Typer(help="Add, remove and list the users of a cluster, and change their passwords.", no_args_is_help=True)
@@ -72,16 +72,16 @@ def _nobody(name: str | bytes) -> RaftKVError:
 
 # ------------------------------------------------------------------ the command line
 @contextmanager
-def _asking(host: str, port: int, user: str, password: str) -> Iterator[Connection]:
+def _asking(endpoint: Endpoint) -> Iterator[Connection]:
+    connection = endpoint.connect()
     try:
-        with Connection(host, port) as connection:
-            connection.greet(user=user, password=password)
+        with connection:
             yield connection
     except RaftKVError as error:
         print(f"raftkv user: {error.message}", file=sys.stderr)
         raise typer.Exit(1) from None
     except OSError as error:
-        print(f"raftkv user: {host}:{port}: {error.strerror or error}", file=sys.stderr)
+        print(f"raftkv user: {endpoint.address}: {error.strerror or error}", file=sys.stderr)
         raise typer.Exit(1) from None
 
 
@@ -102,27 +102,24 @@ def _new_password(connection: Connection, *, generate: bool) -> bytes:
 @app.command("add")
 @connects
 def _add(
+    endpoint: Endpoint,
     name: Name,
     role: Annotated[str, typer.Option("--role", help="admin, readwrite or readonly.")] = "readwrite",
     generate: Generate = False,
-    port: Port = 7379,
-    host: Host = "127.0.0.1",
-    password: Password = "",
-    user: User = "",
 ) -> None:
     """Add a user. The new password is asked for, or read from standard input."""
-    with _asking(host, port, user, password) as connection:
+    with _asking(endpoint) as connection:
         add_user(connection, name, _new_password(connection, generate=generate), role)
         print(f"{name} is added, as {role}", file=sys.stderr)
-        if not password and connection.call("ACL", "WHOAMI") == b"default":
+        if not endpoint.password and connection.call("ACL", "WHOAMI") == b"default":
             print("whoever gives no password is still let in; to end that: ACL SETUSER default off", file=sys.stderr)
 
 
 @app.command("del")
 @connects
-def _del(name: Name, port: Port = 7379, host: Host = "127.0.0.1", password: Password = "", user: User = "") -> None:
+def _del(endpoint: Endpoint, name: Name) -> None:
     """Remove a user. The user's connections end, at all nodes."""
-    with _asking(host, port, user, password) as connection:
+    with _asking(endpoint) as connection:
         delete_user(connection, name)
     print(f"{name} is removed", file=sys.stderr)
 
@@ -130,15 +127,12 @@ def _del(name: Name, port: Port = 7379, host: Host = "127.0.0.1", password: Pass
 @app.command("passwd")
 @connects
 def _passwd(
+    endpoint: Endpoint,
     name: Name,
     generate: Generate = False,
-    port: Port = 7379,
-    host: Host = "127.0.0.1",
-    password: Password = "",
-    user: User = "",
 ) -> None:
     """Replace a user's passwords by one that is asked for, or read from standard input. Open connections stay."""
-    with _asking(host, port, user, password) as connection:
+    with _asking(endpoint) as connection:
         set_password(connection, name, _new_password(connection, generate=generate))
     print(f"{name} has a new password", file=sys.stderr)
 
@@ -146,15 +140,12 @@ def _passwd(
 @app.command("ls")
 @connects
 def _ls(
-    port: Port = 7379,
-    host: Host = "127.0.0.1",
-    password: Password = "",
-    user: User = "",
+    endpoint: Endpoint,
     as_json: Annotated[bool, typer.Option("--json", help="Answer with JSON.")] = False,
 ) -> None:
     """List the users, with their roles or rules."""
     from raftkv.cli.tables import table
 
-    with _asking(host, port, user, password) as connection:
+    with _asking(endpoint) as connection:
         found = list_users(connection)
     print(json.dumps(found) if as_json else table(list(found[0]), [list(one.values()) for one in found]))

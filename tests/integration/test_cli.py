@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 import sys
+
+from tests.forks import FORKS
 
 
 def raftkv(*words: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
@@ -64,3 +67,20 @@ def test_the_load_tool_loads(shared_cluster):
     assert [(row["workload"], row["commands"], row["errors"]) for row in rows] == [
         (name, 500, {}) for name in ("set", "get", "incr", "lpush", "zadd", "xadd")
     ]
+
+
+def test_the_load_tool_removes_only_its_own_keys_also_after_ctrl_c(shared_cluster, tmp_path):
+    place = shared_cluster.leader()
+    words = ["bench", "--address", shared_cluster.addresses[place], "-c", "2", "-r", "50", "--processes", "2"]
+    with shared_cluster.connect(place) as node:
+        node.ask("SET", "key:000000000001", "mine")
+        assert FORKS.run(*words, "-t", "set,incr,hset,xadd", "-n", "60").returncode == 0
+        assert node.ask("DBSIZE") == 1
+        process = FORKS.start(*words, "-n", "1000000000", output=tmp_path / "out")
+        try:
+            shared_cluster.wait_until(lambda: node.ask("DBSIZE") > 1, "the load runs")
+            process.send_signal(signal.SIGINT)
+            assert process.wait(60) == 130
+        finally:
+            process.kill()
+        assert (node.ask("DBSIZE"), node.ask("GET", "key:000000000001")) == (1, b"mine")

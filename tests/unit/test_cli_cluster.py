@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from raftkv.cli import members
+from raftkv.cli import members, survey
 from raftkv.cli.app import app
+from raftkv.cli.endpoint import Endpoint
+from raftkv.cli.health import Report
 from raftkv.cli.members import Admin, Group, Progress, describe, start_words, summary, table
 from raftkv.config import load
 from raftkv.errors import NoLeaderError, RaftKVError, UnknownOutcomeError
@@ -55,6 +57,10 @@ class Play:
             raise look
         return look
 
+    def survey(self, node: Endpoint) -> list[Report]:
+        self.options = {"nodes": [node.address], "password": node.password}
+        return [Report("n1", node.address, self.cluster_members(), {}, confirmed=True)]
+
     def close(self) -> None:
         self.sent.append("closed")
 
@@ -65,6 +71,8 @@ def run(monkeypatch):
 
     def call(play: Play, *words: str) -> Any:
         monkeypatch.setattr(members, "RaftKV", play)
+        monkeypatch.setattr(Endpoint, "check", lambda _self: None)
+        monkeypatch.setattr(survey, "_survey", play.survey)
         monkeypatch.setattr(members, "POLL_S", 0.0)
         return CliRunner().invoke(app, ["cluster", *words], env={"COLUMNS": "200"})
 
@@ -76,22 +84,26 @@ LEARNER = member("n4", "learner", lag=1234, promote=1, last_contact_ms=-1, clien
 
 class TestStatus:
     def test_for_people(self, run):
-        done = run(Play(group(LEARNER, changing=1)), "status")
+        done = run(Play(group(LEARNER, {**LEARNER, "node": "n5", "last_contact_ms": 40}, changing=1)), "status")
         assert done.exit_code == 0
-        head, _, *rows = done.stdout.splitlines()
+        verdict, _, head, _, *rows = done.stdout.splitlines()
+        assert verdict.startswith("degraded: learner n4 is unresponsive")
         assert head == (
-            "cluster c1, leader n1, term 7: 3 voters, 1 may fail; 1 learner; a change of the members (entry 42) is not "
+            "cluster c1, leader n1, term 7: 3 voters, 1 may fail; 2 learners; a change of the members (entry 42) is not "
             "committed yet"
         )
         shown = {row.split()[0]: row for row in rows if row.strip()}
         assert "leader" in shown["n1"]
         assert "0.0 s ago" in shown["n2"]
-        for part in ("learner", "1234", "never", "will be promoted", "?"):
+        for part in ("unresponsive", "never", "will be promoted", "?"):
             assert part in shown["n4"]
+        assert shown["n5"].split()[1:4] == ["learner", "?", "1234"]
 
     def test_as_json(self, run):
         play = Play(group())
-        assert json.loads(run(play, "status", "--json", "-p", "7380", "-a", "pw").stdout) == group()
+        assert json.loads(run(play, "status", "--json", "-p", "7380", "-a", "pw").stdout) == group(
+            health="healthy", reasons=[], members=[one | {"state": "up"} for one in group()["members"]]
+        )
         assert play.options["nodes"] == ["127.0.0.1:7380"]
         assert play.options["password"] == "pw"
 

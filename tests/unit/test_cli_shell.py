@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import socket
 import socketserver
 import threading
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ import hiredis
 import pytest
 
 from raftkv.cli import bench, probe
+from raftkv.cli.endpoint import Endpoint
 from raftkv.cli.pipe import pump
 from raftkv.cli.shell import Options, Shell, belongs_in_history, history_file
 from raftkv.errors import ConfigError, RaftKVError
@@ -68,9 +70,16 @@ def port() -> Iterator[int]:
         thread.join()
 
 
+@pytest.fixture
+def closed() -> Iterator[int]:
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield bound.getsockname()[1]
+
+
 def shell_on(port: int, **options: object) -> tuple[Shell, io.BytesIO]:
     out = io.BytesIO()
-    return Shell(Options("127.0.0.1", port, **options), out), out
+    return Shell(Options(Endpoint("127.0.0.1", port, **options)), out), out
 
 
 def test_replies_are_shown_and_errors_counted(port: int, capsys: pytest.CaptureFixture[str]):
@@ -146,19 +155,19 @@ def test_a_pipe_that_is_cut_off_says_so(port: int, tmp_path: Path):
     assert outcome.problem
 
 
-def test_a_probe_tells_leader_and_silence(port: int):
+def test_a_probe_tells_leader_and_silence(port: int, closed: int):
     assert probe.status(("127.0.0.1", port)) == {"role": "leader", "term": "3"}
-    assert probe.leader([("127.0.0.1", 1), ("127.0.0.1", port)]) == 1
-    assert probe.leader([("127.0.0.1", 1)]) is None
+    assert probe.leader([("127.0.0.1", closed), ("127.0.0.1", port)]) == 1
+    assert probe.leader([("127.0.0.1", closed)]) is None
     assert probe.serves(("127.0.0.1", port))
-    assert not probe.serves(("127.0.0.1", 1))
+    assert not probe.serves(("127.0.0.1", closed))
     with pytest.raises(TimeoutError, match="no leader"):
-        probe.wait_leader([("127.0.0.1", 1)], within_s=0.1)
+        probe.wait_leader([("127.0.0.1", closed)], within_s=0.1)
 
 
-def plan(port: int, **changes: object) -> bench.Plan:
+def plan(port: int, password: str = "", **changes: object) -> bench.Plan:
     values = {
-        "host": "127.0.0.1", "port": port, "workload": "set", "clients": 3, "pipeline": 4, "requests": 50, "seconds": 0.0,
+        "endpoint": Endpoint("127.0.0.1", port, password=password), "run": "r", "workload": "set", "clients": 3, "pipeline": 4, "requests": 50, "seconds": 0.0,
         "value_bytes": 8, "keyspace": 10, "seed": 1,
     }  # fmt: skip
     return bench.Plan(**(values | changes))
@@ -176,16 +185,17 @@ def test_the_load_tool_sends_exactly_what_was_asked(port: int):
 
 
 def test_the_load_tool_counts_errors_by_kind(port: int, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setitem(bench.WORKLOADS, "err", lambda _key, _value: b"*1\r\n$3\r\nERR\r\n")
-    assert bench.run_plan(plan(port, workload="err")).errors == {"ERR": 50}
+    monkeypatch.setitem(bench.WORKLOADS, "err", bench.Workload(lambda *_: ["ERR"]))
+    row = bench.summary("err", bench.run_plan(plan(port, workload="err")), 1)
+    assert (row["errors"], row["commands"], row["per_second"]) == ({"ERR": 50}, 0, 0)
     with pytest.raises(RaftKVError, match="WRONGPASS"):
         bench.run_plan(plan(port, password="wrong"))
 
 
-def test_the_load_tool_tells_that_nobody_listens(monkeypatch: pytest.MonkeyPatch):
+def test_the_load_tool_tells_that_nobody_listens(closed: int, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(bench, "RECONNECTS_MAX", 2)
     monkeypatch.setattr(bench, "RECONNECT_DELAY_S", 0.001)
-    result = bench.run_plan(plan(1, clients=2))
+    result = bench.run_plan(plan(closed, clients=2))
     assert result.errors == {"cannot connect": 4}
     assert not result.latencies_us
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from typer.testing import CliRunner
 
 from raftkv.cli import several, verbs
-from raftkv.cli.options import Port
+from raftkv.cli.options import connects
 from raftkv.client.base import options_of
 from raftkv.errors import ConfigError
 
@@ -58,8 +58,9 @@ def test_the_port_from_the_environment_but_not_that_of_kubernetes(value, code, s
     app = typer.Typer()
 
     @app.command()
-    def show(port: Port = 7379):
-        typer.echo(port)
+    @connects
+    def show(endpoint):
+        typer.echo(endpoint.port)
 
     done = CliRunner().invoke(app, env={"RAFTKV_PORT": value})
     assert (done.exit_code, shown in done.output) == (code, True)

@@ -1,0 +1,101 @@
+"""The node that a subcommand connects to, and one-line explanations of why connecting failed."""
+
+from __future__ import annotations
+
+import socket
+import time
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftkv.cli.connection import Connection, ReplyError
+from raftkv.cli.resp import ErrorText
+from raftkv.config_values import join_address
+from raftkv.errors import AuthError, ProtocolError
+from raftkv.tls.mistakes import PLAIN_CODE
+
+TIMEOUT_S: Final = 10.0
+RETRY_S: Final = 0.1
+
+
+class ConnectError(ConnectionError):
+    """A node cannot be reached. The text names the address, the cause and the remedy."""
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """An address and the credentials for it. TLS is configured in :mod:`raftkv.cli.tls`."""
+
+    host: str
+    port: int
+    user: str = ""
+    password: str = field(default="", repr=False)
+    timeout_s: float = TIMEOUT_S
+    retry: bool = False
+    """Whether a refused connection is retried until the timeout, for a node that is still starting."""
+
+    @property
+    def address(self) -> str:
+        return join_address(self.host, self.port)
+
+    def connect(self, reply_timeout_s: float | None = None, *, require_login: bool = True) -> Connection:
+        """An authenticated connection to a node that has answered. Raises ConnectError and AuthError.
+
+        Without ``require_login`` a missing password is accepted, because the user may send AUTH later.
+        """
+        try:
+            with ExitStack() as stack:
+                connection = stack.enter_context(self._open())
+                self._handshake(connection, require_login=require_login)
+                connection.stream.settimeout(reply_timeout_s)
+                stack.pop_all()
+        except (OSError, UnicodeError, ProtocolError, ReplyError) as error:
+            raise ConnectError(f"cannot connect to {self.address}: {self._explain(error)}") from error
+        return connection
+
+    def check(self) -> None:
+        """Fail early, before a client that would retry takes over. Raises as :meth:`connect` does."""
+        self.connect().close()
+
+    def missing_password(self) -> AuthError:
+        """The error for a NOAUTH reply."""
+        return AuthError(f"{self.address} requires a password (NOAUTH); use --pass or set RAFTKV_PASSWORD")
+
+    def _open(self) -> Connection:
+        deadline = time.monotonic() + self.timeout_s
+        while True:
+            try:
+                return Connection(self.host, self.port, timeout_s=self.timeout_s)
+            except (ConnectionRefusedError, socket.gaierror):
+                if not self.retry or time.monotonic() >= deadline:
+                    raise
+                time.sleep(RETRY_S)
+
+    def _handshake(self, connection: Connection, *, require_login: bool) -> None:
+        # Every user may send HELLO, also to a node that is loading.
+        words = ["AUTH", *filter(None, [self.user]), self.password] if self.password else ["HELLO"]
+        reply = connection.call(*words)
+        if not isinstance(reply, ErrorText):
+            return
+        error = ReplyError(reply)
+        if error.code == "WRONGPASS":
+            message = f"{self.address} rejects the password or the user (WRONGPASS); check --pass and --user"
+            raise AuthError(message, code=error.code)
+        if error.code == "NOAUTH" and require_login:
+            raise self.missing_password()
+        if self.password or error.code == PLAIN_CODE or "max number of clients" in reply:
+            raise error
+
+    def _explain(self, error: Exception) -> str:
+        match error:
+            case ConnectionRefusedError():
+                return "Connection refused; check that the node runs, and check --address"
+            case socket.gaierror() | UnicodeError():
+                return "unknown host; check --address"
+            case TimeoutError():
+                return f"no answer within {self.timeout_s:g} s; the node may be frozen or blocked, see --timeout"
+            case ConnectionResetError():
+                return "the server closed the connection; check the port, and whether it needs --tls"
+            case ProtocolError():
+                return "it does not speak the Redis protocol; use the node's client port"
+        return getattr(error, "strerror", None) or str(error)

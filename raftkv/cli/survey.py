@@ -1,0 +1,110 @@
+"""Asks all members of a cluster for their state, in parallel and with a deadline. It writes nothing."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+from raftkv.cli.connection import Connection, ReplyError
+from raftkv.cli.endpoint import Endpoint
+from raftkv.cli.health import UNAVAILABLE, Health, Report, assess, best_view
+from raftkv.cli.resp import ErrorText
+from raftkv.client.words import info, report
+from raftkv.config_values import split_address
+from raftkv.errors import RaftKVError
+
+PROBE_S: Final = 2.0
+"""How long a member may take. It exceeds ``health.SILENT_MS``, so that the leader has missed a frozen one by then."""
+POLL_S: Final = 0.1
+_FAILURES: Final = (OSError, RaftKVError, ValueError)
+
+
+def check_health(node: Endpoint) -> Health:
+    """Survey the cluster. An outage is checked again until the timeout, because an election may end it."""
+    deadline = time.monotonic() + node.timeout_s
+    while True:
+        health = assess(_survey(node))
+        if health.verdict != UNAVAILABLE or time.monotonic() >= deadline:
+            return health
+        time.sleep(POLL_S)
+
+
+def _survey(node: Endpoint) -> list[Report]:
+    with node.connect(node.timeout_s) as connection:
+        first = _read(connection, node.address)
+    probe = replace(node, timeout_s=max(PROBE_S, node.timeout_s / 4), retry=False)
+    found: dict[str, Report] = {}
+    asked: set[str] = set()
+    reports = [first]
+    while targets := {name: at for name, at in _addresses(reports).items() if name not in asked}:
+        asked |= targets.keys()
+        threads = [
+            threading.Thread(target=_probe, args=(probe, name, at, first, found), daemon=True)
+            for name, at in targets.items()
+        ]
+        deadline = time.monotonic() + probe.timeout_s
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
+        reports = list(({first.node: first} | found.copy()).values())
+    view = best_view(reports)
+    # The view predates the probes: only a fresh one shows that a member has been silent in the meantime.
+    with suppress(*_FAILURES), _at(probe, view.address).connect(probe.timeout_s) as connection:
+        fresh = replace(_read(connection, view.address), node=view.node, confirmed=view.confirmed)
+        return [fresh if one is view else one for one in reports]
+    return reports
+
+
+def _addresses(reports: list[Report]) -> dict[str, str]:
+    members = (member for one in reports for member in one.membership["members"])
+    advertised = {member["node"]: member["client_address"] for member in members if member["client_address"]}
+    return advertised | {one.node: one.address for one in reports}
+
+
+def _at(node: Endpoint, address: str) -> Endpoint:
+    host, port = split_address(address)
+    return replace(node, host=host, port=port)
+
+
+def _probe(node: Endpoint, name: str, address: str, first: Report, found: dict[str, Report]) -> None:
+    with suppress(*_FAILURES), _at(node, address).connect(node.timeout_s) as connection:
+        own = _read(connection, address)
+        # Behind NAT or a port forward, an advertised address may lead to a different node.
+        if own.node not in {name, ""} or own.membership["cluster"] != first.membership["cluster"]:
+            return
+        own = found[name] = replace(own, node=name)
+        if own.membership["leader_id"] and not (own.status.get("halted") or own.status.get("apply_paused")):
+            found[name] = replace(own, confirmed=_confirm(connection, own, time.monotonic() + node.timeout_s))
+
+
+def _confirm(connection: Connection, own: Report, deadline: float) -> bool | None:
+    """Run a read barrier, and wait until the log is committed. Followers with stalled disks pass only the first."""
+    reply = connection.call("RAFT.TOKEN")
+    if isinstance(reply, ErrorText):
+        return None if reply.startswith("NOPERM") else False
+    while own.status and report(connection.ask("RAFT.STATUS"))["commit_index"] < own.status["last_index"]:
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(POLL_S)
+    return True
+
+
+def _read(connection: Connection, address: str) -> Report:
+    membership = report(connection.ask("RAFT.MEMBERS"))
+    membership["members"] = [report(one) for one in membership["members"]]
+    status = report(_if_permitted(connection, "RAFT.STATUS") or [])
+    memory = info(_if_permitted(connection, "INFO", "memory") or b"")
+    return Report(status.get("node", ""), address, membership, status, memory_full=memory.get("memory_full") == "1")
+
+
+def _if_permitted(connection: Connection, *words: str) -> Any:
+    try:
+        return connection.ask(*words)
+    except ReplyError as error:
+        if error.code != "NOPERM":
+            raise
+        return None
