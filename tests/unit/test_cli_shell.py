@@ -39,6 +39,7 @@ class Handler(socketserver.BaseRequestHandler):
                 if reply is None:
                     return
                 self.request.sendall(reply)
+                inline = words == [b"HELLO"]
 
     @staticmethod
     def reply(words: list[bytes]) -> bytes | None:
