@@ -1,4 +1,7 @@
-"""Eviction beside Redis': ``python -m benchmarks.eviction hits | cost | resident``. docs/memory.md has the method."""
+"""Eviction beside Redis': ``python -m benchmarks.eviction hits | cost | resident [--eventual]``.
+
+docs/memory.md has the method.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +36,12 @@ REDIS_BYTES: Final = 7 * MIB
 ROOMY_BYTES: Final = 1024 * MIB
 ROUNDS: Final = 3
 ROUND_S: Final = 2.0
+
+
+class _Eventual(RaftKV):
+    """Three nodes whose database 0 is eventual."""
+
+    options = ("--eventual", "0")
 
 
 def _connect(port: int) -> Any:
@@ -147,8 +156,10 @@ def main() -> None:
     parts = {one.__name__: one for one in (hits, cost, resident)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", choices=parts)
-    part = parts[parser.parse_args().part]
-    with tempfile.TemporaryDirectory() as name, RaftKV(Path(name)) as ours, RedisAlone(Path(name)) as theirs:
+    parser.add_argument("--eventual", action="store_true", help="measure an eventual database")
+    arguments = parser.parse_args()
+    part, system = parts[arguments.part], _Eventual if arguments.eventual else RaftKV
+    with tempfile.TemporaryDirectory() as name, system(Path(name)) as ours, RedisAlone(Path(name)) as theirs:
         part(ours, theirs)
 
 

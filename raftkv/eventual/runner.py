@@ -86,6 +86,15 @@ class EventualRunner(Runner):
             found, self._found = self._found, []
             self._done(found)
 
+    def evict(self, database: int, keys: list[bytes]) -> int:
+        """Delete keys on every node, as DEL would. Returns how many were there."""
+        self._found += self._store.captured(database)
+        gone = self._store.views[database].delete_all(keys)
+        self._found += self._store.captured(database)
+        if not self._running:  # else the commands that are running may still look at what they have captured
+            self.finish(database)
+        return gone
+
     def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         if self._running:  # called by a script, which an exception must end as a whole
             return [self._run_one(context, argv) for argv in commands]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from heapq import merge
 from itertools import chain
+from random import Random
 
 from raftkv.commands.random_draws import draw
 from raftkv.commands.registry import Context
@@ -22,7 +23,7 @@ def choose_victims(context: Context, wanted: int, *, expiring: bool) -> tuple[di
     databases = context.keyspace.databases
     victims: dict[int, list[bytes]] = {}
     freed = 0
-    for number, key in _by_deadline(databases, wanted // KEY_BYTES + 1) if expiring else _by_slot(context):
+    for number, key in in_common_order(databases, context.rng, wanted // KEY_BYTES + 1, expiring=expiring):
         victims.setdefault(number, []).append(key)
         freed += total_bytes(key, databases[number].raw(key))
         if freed >= wanted:
@@ -30,9 +31,16 @@ def choose_victims(context: Context, wanted: int, *, expiring: bool) -> tuple[di
     return victims, freed
 
 
-def _by_slot(context: Context) -> Iterator[tuple[int, bytes]]:
-    used = [(number, database) for number, database in enumerate(context.keyspace.databases) if database.size]
-    first = draw(context.rng, SLOTS)
+def in_common_order(
+    databases: list[Database], rng: Random, limit: int, *, expiring: bool
+) -> Iterator[tuple[int, bytes]]:
+    """Database and name of the keys that may go, at least the first ``limit``. No node's own uses affect the order."""
+    return _by_deadline(databases, limit) if expiring else _by_slot(databases, rng)
+
+
+def _by_slot(databases: list[Database], rng: Random) -> Iterator[tuple[int, bytes]]:
+    used = [(number, database) for number, database in enumerate(databases) if database.size]
+    first = draw(rng, SLOTS)
     for slot in chain(range(first, SLOTS), range(first)):
         for number, database in used:
             for key in database.bucket(slot):

@@ -317,12 +317,19 @@ class ServerNode:
         from raftkv.server.eventual import EventualDatabases
 
         made = EventualDatabases(
-            self.settings, saved, self.raft, self.machine, self.clock, self.account, self.forwarder.submit, self.log
+            self.settings,
+            saved,
+            self.raft,
+            self.machine,
+            self.clock,
+            self.account,
+            self.forwarder.submit,
+            self.log,
+            self.memory,
+            lambda: self._replay.caught_up,
         )
         self.raft.on_link.append(made.on_link)
         self.calls.part = made.part
-        made.room = self._keeper.room_here
-        made.maxmemory = self._keeper.limit_here
         made.publish = self.pubsub.published
         return made
 

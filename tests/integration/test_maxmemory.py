@@ -152,7 +152,7 @@ def test_replicas_stay_equal_through_failover_snapshot_and_restart(make_cluster)
 
 
 def test_the_lowest_limit_counts_also_in_eventual_databases(make_cluster):
-    cluster = make_cluster(2, start=False, eventual="1", maxmemory_policy="allkeys-lru")
+    cluster = make_cluster(2, start=False, eventual="1", maxmemory_policy="volatile-lru")
     cluster.variables = {1: {"RAFTKV_MAXMEMORY": "200kb"}}
     cluster.heal()
     here, there = (redis.Redis(port=port, db=1) for port in cluster.ports)
@@ -167,9 +167,26 @@ def test_the_lowest_limit_counts_also_in_eventual_databases(make_cluster):
             one.set("more", 1)
     with pytest.raises(redis.ResponseError, match="maxmemory"):
         here.pipeline().delete("hash").set("more", 1).execute()
-    assert here.dbsize() == 102, "nothing is evicted there"
+    assert here.dbsize() == 102, "no key has a time to live"
     assert (here.delete("hash"), here.set("more", 1)) == (1, True)
     wait_until(lambda: used(there) < 200 * 1024, "the deletion")
+
+
+def test_an_eventual_cache_evicts_without_a_leader_and_leaves_database_0_alone(make_cluster):
+    cluster = make_cluster(2, eventual="1", maxmemory="1mb", maxmemory_policy="allkeys-lru")
+    orders = redis.Redis(port=cluster.ports[0])
+    here, there = (redis.Redis(port=port, db=1) for port in cluster.ports)
+    fill(orders, "order", 200)
+    fill(here, "a", 2000)
+    assert orders.set("more", 1)
+    wait_until(lambda: there.exists("a1999") and set(here.keys()) == set(there.keys()), "the same keys")
+    wait_until(lambda: 0.9 * MIB < used(there) <= MIB, "the limit")
+    assert orders.dbsize() == 201
+    assert sum(one.info("stats")["evicted_keys"] for one in (here, there)) >= 2000 - here.dbsize() > 1000
+    cluster.kill(1)
+    fill(here, "b", 2000)
+    assert here.exists("b1999")
+    wait_until(lambda: used(here) <= MIB, "the limit")
 
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "noeviction"])

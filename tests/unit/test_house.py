@@ -100,7 +100,7 @@ SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
     "waits": frozenset({"clients", "writes"}),
     "disk": frozenset({"telemetry", "clients"}),
     "replicas": frozenset({"telemetry", "clients"}),
-    "eventual": frozenset({"telemetry", "clients", "writes"}),
+    "eventual": frozenset({"telemetry", "clients", "writes", "memory"}),
     "pubsub": frozenset({"telemetry", "clients"}),
     "feed": frozenset({"telemetry", "clients"}),
     "tracking": frozenset({"telemetry", "clients"}),

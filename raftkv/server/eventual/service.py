@@ -30,6 +30,7 @@ from raftkv.errors import (
 )
 from raftkv.eventual.chunks import CHUNKED
 from raftkv.eventual.exchange import Exchange, Limits
+from raftkv.eventual.operations import KEY_TTLS
 from raftkv.eventual.retention import Stage
 from raftkv.eventual.runner import INTERRUPTED, EventualRunner
 from raftkv.eventual.saved import entry_of
@@ -42,7 +43,9 @@ from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.clients import LOCAL, Accounting, GroupTicket, Singles, Ticket, answer_apart
 from raftkv.server.eventual.disk import TERM, Saved
+from raftkv.server.eventual.eviction import Evictor
 from raftkv.server.eventual.fence import WriteFence
+from raftkv.server.memory import Budget
 from raftkv.server.telemetry import Logger, internal_errors
 from raftkv.server.writes import EVENTUAL_MARK
 from raftkv.versions import V4
@@ -84,9 +87,9 @@ class EventualDatabases:
 
     def __init__(
         self, settings: Settings, saved: Saved, raft: RaftNode, machine: StateMachine, clock: Clock, account: Accounting,
-        submit: Callable[[Ticket], None], log: Logger,
+        submit: Callable[[Ticket], None], log: Logger, budget: Budget, replayed: Callable[[], bool],
     ) -> None:  # fmt: skip
-        """``submit`` brings a write to the cluster's leader."""
+        """``submit`` brings a write to the cluster's leader. ``replayed``: the log of before the start is applied."""
         self._settings = settings
         self._saved = saved
         self._raft = raft
@@ -115,13 +118,20 @@ class EventualDatabases:
         self._early: list[_Early] = []
         self.publish: Publish | None = None
         """Tells all subscribers what scripts publish: only this node runs them."""
-        self.room: Callable[[], int | None] = lambda: None
-        """Whether commands that may take memory are refused now."""
-        self.maxmemory: Callable[[], int] = lambda: 0
         self.store = saved.store
         self.exchange = Exchange(self.store, self._send, self._records_came, _limits(settings))
         self.exchange.retention.on_stage = self._log_stage
         self.runner = EventualRunner(self.store, self.exchange.publish, strict=settings.eventual_strict)
+        self._budget = budget
+        self._replayed = replayed
+        self._evictor = Evictor(
+            raft.me.node_id,
+            budget,
+            self.runner,
+            self.exchange,
+            clock.monotonic,
+            lambda: replayed() and raft.replica.core.applied >= raft.replica.core.committed,
+        )
         self.open()
 
     # ------------------------------------------------------------ which
@@ -212,7 +222,10 @@ class EventualDatabases:
             self._give_up(now)
         if self.store.views:  # before, the others may be of a version that knows nothing of this
             self._meet(now)
-            self.exchange.retention.maxmemory, self.exchange.retention.room = self.maxmemory(), self.room()
+            self._allow_eviction()
+            self._evictor.step()
+            retention, limit = self.exchange.retention, self._budget.limit
+            retention.maxmemory, retention.room = limit, self._budget.eventual_room if limit else None
             if self._forgetting is None:
                 self._forget()
             self._tell()
@@ -223,6 +236,15 @@ class EventualDatabases:
     def _log_stage(self, member: str, stage: Stage) -> None:
         write = self._log.warning if stage in ("excused", "abandoned") else self._log.info
         write(STAGES[stage], member=member, stage=stage, held_bytes=self.exchange.retention.held_bytes)
+
+    def _allow_eviction(self) -> None:
+        """Earlier releases never evict here, and a node that takes no writes must not delete either.
+
+        Nor does one that is replaying the cluster's log, whose memory settings may be outdated.
+        """
+        upgraded = self._machine.cluster_version >= V4 or self.store.format >= KEY_TTLS
+        allowed = self._budget.evicts and upgraded and (self._replayed() or not self._raft.leader_id)
+        self._budget.eventual_evicts = allowed and self._fence.refusal() is None
 
     def _forget(self) -> None:
         """Remove expired keys and tombstones, in steps between which clients are served."""
@@ -280,21 +302,22 @@ class EventualDatabases:
         self._scheduled = True  # what is written now needs no other turn
         held = self._fence.undecided  # step() tries again
         try:
-            if not held:
+            self._allow_eviction()
+            if not (held or self._evictor.behind):
                 self._run_all()
+            self._evictor.after_commands()
             if self._records:
                 self._write()
                 self._tell()
         finally:
             self._scheduled = False
-            if self._records or (not held and (self._singles or self._arrived)):  # from those who were just answered
+            waiting = not held and (self._singles or self._arrived)  # from those who were just answered
+            if self._records or waiting or self._evictor.pending:
                 self._soon()
 
     def _run_all(self) -> None:
         started = self._clock.monotonic()
-        room, growth = self.room(), self.runner.growth
-        self.runner.fill(full=room is not None and room < 0)
-        growth.set_ceiling(None if room is None else growth.grown + room)
+        self._evictor.before_commands()
         crowds, self._singles = self._singles, []
         refusal = self._fence.refusal()
         for singles in crowds:
@@ -488,6 +511,7 @@ class EventualDatabases:
             self._log.error("a message about eventual databases is not understood", peer=peer, reason=error.message)
         except Exception as error:  # noqa: BLE001 -- the exchange has logged what it applied, and asks for the rest again
             internal_errors.report("eventual", error, peer=peer)
+        self._evictor.after_message()
         if self._telling is None:
             self._telling = self._loop.call_soon(self._tell_more)
 

@@ -3,6 +3,9 @@
 Redis makes room before each command; this does before each log entry, and in that same entry, so that eviction costs no
 round trip and no sync. A ceiling (:mod:`raftkv.machine.growth`) bounds what the entry itself adds. It
 knows neither clock nor network.
+
+Linearizable and eventual databases each evict their own keys. Of the memory that is left for evictable keys, each kind
+is entitled to half, and may use whatever the other does not.
 """
 
 from __future__ import annotations
@@ -60,6 +63,10 @@ class Budget:
         self.usages: dict[int, Usage] = {}
         """By the number of the database; none while nothing is counted."""
         self.used = self.peak = self.limit = 0
+        self.eventual_used = 0
+        """The part of :attr:`used` that is in eventual databases."""
+        self.eventual_evicts = False
+        """Whether this node may delete keys of eventual databases now. Their service sets it."""
         self.complete = True
         """All keys are in :attr:`used`."""
         self._others = 0
@@ -112,6 +119,7 @@ class Budget:
     # ------------------------------------------------------------ counting
     def look(self, now_ms: int, effort: int = 0) -> None:
         """Bring :attr:`used` up to date. Keys that are used from now on were used at ``now_ms``."""
+        self.eventual_used = 0
         if not self.counts:
             for one in self.usages.values():
                 one.database.ledger = None
@@ -131,13 +139,75 @@ class Budget:
                 usage.count(KEYS_A_STEP)
                 usage.settle(effort)
                 self.complete &= usage.complete
-                self.used += usage.used
+                used = usage.used
+                self.used += used
+                self.eventual_used += used * database.eventual
         self.peak = max(self.peak, self.used)
+
+    def count_evicted(self, keys: int) -> None:
+        """Add evictions that did not go through the log to ``evicted_keys``."""
+        self._machine.memory.evicted_keys += keys
+
+    # ------------------------------------------------------------ sharing the limit
+    @property
+    def slack(self) -> int:
+        """How far above the limit the data may be before keys are evicted, or writes refused, at once."""
+        return max(self.limit // (SLACK_SHARE_EVICTING if self.evicts else SLACK_SHARE), SLACK_BYTES_MIN)
+
+    @property
+    def ahead(self) -> int:
+        """The least that an eviction frees."""
+        return min(self.limit // AHEAD_SHARE, AHEAD_BYTES_MAX)
+
+    @property
+    def _above(self) -> int:
+        return self.used - self._freeing - self.limit
+
+    def _evictable(self, *, eventual: bool) -> int:
+        """Bytes that one kind of database could free. Keys with a deadline are taken to be of average size."""
+        if not (self.limit and self.evicts) or (eventual and not (self.eventual_evicts and self.complete)):
+            return 0
+        expiring, total = self.settings.maxmemory_policy.startswith("volatile"), 0
+        for usage in self.usages.values():
+            database = usage.database
+            if database.size and database.eventual == eventual:
+                total += usage.used * database.expires_count // database.size if expiring else usage.used
+        return total if eventual else max(total - self._freeing, 0)
+
+    def _above_share(self, *, eventual: bool) -> int:
+        """Evictable bytes that one kind holds beyond its half."""
+        own, other = self._evictable(eventual=eventual), self._evictable(eventual=not eventual)
+        return max(own - max(own + other - self._above, 0) // 2, 0)
+
+    @property
+    def eventual_can_evict(self) -> bool:
+        """Whether eventual databases hold a key that this node may evict."""
+        return self.eventual_used > 0 and self._evictable(eventual=True) > 0
+
+    @property
+    def eventual_excess(self) -> int:
+        """Bytes above the limit that eventual databases have to free."""
+        return min(self._above, self._above_share(eventual=True)) if self._above > 0 else 0
+
+    @property
+    def eventual_room(self) -> int:
+        """Bytes that eventual databases may still take under a limit; negative when their writes are refused.
+
+        If they have nothing to evict, a leader that evicts other keys gets a little time.
+        """
+        if self.eventual_can_evict:
+            return max(self.limit - self.used, 0) + self.slack
+        grace = self.limit // 16 if self.evicts and not self._machine.memory.full else 0
+        return self.limit + grace - self.used
 
     @property
     def excess(self) -> int:
-        """Bytes above the limit that nothing is being done about."""
-        return max(self.used - self._freeing - self.limit, 0) if self.limit else 0
+        """Bytes above the limit that linearizable databases have to free, and that nothing is being done about."""
+        if not self.limit or self._above <= 0:
+            return 0
+        if not self.eventual_can_evict:
+            return self._above
+        return max(min(self._above, self._above_share(eventual=False)), self._above - self.eventual_used)
 
     # ------------------------------------------------------------ the leader
     @property
@@ -147,7 +217,7 @@ class Budget:
             return False
         if not self._machine.memory.full:
             return bool(self.excess)
-        return not self.excess or self._victims().possible
+        return not self.excess or self.victims().possible
 
     def orders(
         self, now_ms: int, entry_bytes: int, version: int = LATEST
@@ -164,11 +234,11 @@ class Budget:
         self._backlog = excess - wanted
         if not (wanted or memory.full):
             return [], None
-        victims = self._victims()
+        victims = self.victims()
         if wanted:
-            victims.choose(max(wanted, min(self.limit // AHEAD_SHARE, AHEAD_BYTES_MAX)))
+            victims.choose(max(wanted, self.ahead))
         groups = [evicting(n, keys, memory.revision, expiring=victims.expiring) for n, keys in victims.keys.items()]
-        full = victims.freed < wanted
+        full = victims.freed < wanted and not (self.eventual_can_evict and self._above <= self.eventual_used)
         if full != memory.full:
             groups.append(filling(full=full))
         self._freeing += victims.freed
@@ -181,14 +251,16 @@ class Budget:
         if not self.limit or version < V4:
             return [] if headroom is None else [capping(memory.revision, None)]
         evictable = NONE if not self.evicts else EXPIRING if policy.startswith("volatile") else ANY
-        slack = max(self.limit // (SLACK_SHARE_EVICTING if self.evicts else SLACK_SHARE), SLACK_BYTES_MIN)
-        room = min(max(self.limit - self.used + self._freeing, 0) + slack, ROOM_BYTES_MAX)
+        slack = self.slack
+        room = min(max(self._above_share(eventual=True) - self._above, 0) + slack, ROOM_BYTES_MAX)
         if headroom is not None and evictable == memory.evictable and 2 * abs(headroom - room) <= slack:
             return []
         return [capping(memory.revision, self._machine.runner.growth.grown + room, evictable)]
 
-    def _victims(self) -> Victims:
-        return Victims(self.usages, self.settings.maxmemory_policy, self.settings.maxmemory_samples, self._rng)
+    def victims(self, *, eventual: bool = False) -> Victims:
+        """A new choice among the keys of one kind of database."""
+        usages = {number: one for number, one in self.usages.items() if one.database.eventual == eventual}
+        return Victims(usages, self.settings.maxmemory_policy, self.settings.maxmemory_samples, self._rng)
 
     def _done(self, victims: Victims | None) -> None:
         if victims is not None:

@@ -1,4 +1,4 @@
-"""A node's :class:`Budget` at work: in the leader's entries, between the members, and for eventual databases.
+"""A node's :class:`Budget` at work: in the leader's entries, and between the members.
 
 Reads make no log entry. So each member tells all others, ten times a second, which keys it has read and what its limit
 is. A report that is lost makes the choice of victims a little worse, and nothing else.
@@ -121,23 +121,6 @@ class MemoryKeeper:
         """Entries on their way are not counted yet, and small keys take several times the bytes of their commands."""
         budget = self._budget
         return not budget.limit or 8 * in_flight_bytes < max(budget.limit - budget.used, budget.limit // 16)
-
-    # ------------------------------------------------------------ eventual databases
-    def limit_here(self) -> int:
-        """The ``maxmemory`` in force; 0 without a limit."""
-        return self._budget.limit
-
-    def room_here(self) -> int | None:
-        """Bytes that they may still take: negative when memory is full, None without a limit.
-
-        A leader that evicts other keys gets a little time, if there is one.
-        """
-        budget = self._budget
-        if not budget.limit:
-            return None
-        budget.look(self._now_ms)
-        slack = budget.limit // 16 if budget.evicts and not self._memory.full else 0
-        return budget.limit + slack - budget.used
 
     # ------------------------------------------------------------ other members
     def _report(self) -> None:

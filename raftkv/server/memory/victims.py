@@ -5,8 +5,8 @@ Redis evicts one key at a time and keeps the next best in a pool, which comes to
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from itertools import groupby
+from collections.abc import Iterable, Mapping
+from itertools import groupby, islice
 from operator import itemgetter
 from random import Random
 from typing import Final, TypeAlias, TypeVar
@@ -44,10 +44,10 @@ class Victims:
 
     def _candidates(self, usage: Usage) -> int:
         database = usage.database
-        return 0 if database.eventual else database.expires_count if self.expiring else database.size
+        return database.expires_count if self.expiring else database.size
 
-    def choose(self, wanted: int) -> None:
-        """Until so many bytes are :attr:`freed`, or no key is left that may go."""
+    def choose(self, wanted: int, most: int | None = None) -> None:
+        """Until so many bytes are :attr:`freed`, ``most`` keys are chosen, or no key is left that may go."""
         usages = self._usages.values()
         if not usages:
             return
@@ -56,6 +56,10 @@ class Victims:
         least = POOL
         while self.freed < wanted:
             count = (wanted - self.freed) // mean + 1
+            if most is not None:
+                count = min(count, most - sum(map(len, self.keys.values())))
+                if count <= 0:
+                    return
             share = max(count, least) * self._samples / candidates
             found = {number: rows for number, one in self._usages.items() if (rows := self._draw(one, share, count))}
             if not found:
@@ -64,6 +68,13 @@ class Victims:
                 least = 4 * max(count, least)
             for number, rows in self._first(found, count):
                 self._take(number, rows, wanted)
+
+    def take(self, order: Iterable[tuple[int, bytes]], wanted: int, most: int) -> None:
+        """Like :meth:`choose`, but take the first keys of ``order``, which names their databases, too."""
+        for number, key in islice(order, most):
+            if self.freed >= wanted:
+                return
+            self._take(number, [(0, self._usages[number].ledger.row(key)[0], key)], wanted)
 
     def _first(self, found: dict[int, list[Row]], count: int) -> list[tuple[int, list[Row]]]:
         """The ``count`` that go first, in that order, as runs of the same database."""

@@ -1,0 +1,183 @@
+"""Eviction in eventual databases. An eviction is an ordinary replicated delete, so anti-entropy cannot undo it.
+
+All members see the same excess. If each freed it, they would together free it several times. So every byte of it is
+assigned, without a leader:
+
+* Growth from a node's own clients is freed by that node, in the same turn. Other members receive writes and deletes
+  together.
+* Growth from other members is freed only beyond the slack, as when a partition heals. These victims are taken in an
+  order that all members share, so members that evict at the same time evict the same keys.
+* The rest (a lowered limit, growth of linearizable databases) is freed by the connected member with the lowest name. The
+  others take over one by one if the excess does not fall.
+
+This module does no I/O and reads no clock of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Final
+
+from raftkv.commands.registry import Context
+from raftkv.eventual.exchange import Exchange
+from raftkv.eventual.runner import EventualRunner
+from raftkv.machine.forced_eviction import in_common_order
+from raftkv.server.memory import Budget, Victims
+
+KEYS_PER_STEP: Final = 500
+"""A step evicts at most so many keys, plus two for each operation that led to it, so that it keeps up with writes."""
+TAKEOVER_S: Final = 1.0
+"""How long a member waits, for each connected member with a lower name, for the excess to fall."""
+SYNC_S: Final = 5.0
+"""How long it waits for members to send what they have, which may include deletes."""
+ORDER_MS: Final = 600_000
+"""The common order begins at another hash slot after so long, so that it does not always hit the same keys."""
+
+
+class Evictor:
+    """Keeps the eventual databases of the node ``name`` within their share of ``maxmemory``.
+
+    It evicts only while ``budget.eventual_evicts`` is set. ``current`` says whether the node has applied all changes of
+    the memory settings that it knows of: until then it frees only growth, since its limit may be outdated.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        budget: Budget,
+        runner: EventualRunner,
+        exchange: Exchange,
+        monotonic: Callable[[], float],
+        current: Callable[[], bool],
+    ) -> None:
+        self._name = name
+        self._budget = budget
+        self._runner = runner
+        self._exchange = exchange
+        self._monotonic = monotonic
+        self._current = current
+        self._level: int | None = None
+        """What the eventual databases took at the last look; None while that is not known."""
+        self._head = exchange.feed.head
+        self._own = self._received = self._rest = 0
+        """Bytes that this node has yet to free, of the three kinds above."""
+        self._barrier: int | None = None
+        """The position in the feed when the present excess was first seen."""
+        self._lowest = 0
+        self._progress_s = 0.0
+
+    @property
+    def pending(self) -> bool:
+        """Whether :meth:`after_commands` should be called again soon."""
+        return bool(self._own or self._received or self._rest)
+
+    @property
+    def behind(self) -> bool:
+        """Whether commands must wait, because they add data faster than bounded steps free it."""
+        return self._own > 0 and 2 * self._own > self._budget.slack
+
+    # ------------------------------------------------------------ events
+    def before_commands(self) -> None:
+        """Tell the runner how much the next commands may add."""
+        budget, growth = self._budget, self._runner.growth
+        room = None
+        if budget.limit:
+            self._look()
+            room = budget.eventual_room
+        self._runner.fill(full=room is not None and room < 0)
+        evict = self._evict_within_pipeline if budget.evicts and budget.eventual_evicts else None
+        growth.set_ceiling(None if room is None else growth.grown + room, evict)
+
+    def after_commands(self) -> None:
+        """Free what this node's clients have added, and continue with what earlier steps have left."""
+        if self.pending or self._exchange.feed.head != self._head:
+            self._own = max(self._own + self._growth(), 0)
+            self._evict()
+
+    def after_message(self) -> None:
+        """Free what another member's message has added beyond the slack."""
+        self._received = max(self._received + self._growth(), 0)
+        self._evict()
+
+    def step(self) -> None:
+        """Ten times a second: take on the excess that no write accounts for, if it is this node's turn."""
+        self._growth()  # large values are weighed late, on all nodes alike: that is no write of this one
+        now, excess = self._monotonic(), self._budget.eventual_excess
+        if not (excess and self._current()):
+            self._barrier, self._rest = None, 0
+            return
+        if self._barrier is None or excess < self._lowest - self._budget.ahead:
+            self._lowest, self._progress_s = excess, now
+        if self._barrier is None:
+            self._barrier = self._exchange.feed.head
+        peers = {name: peer for name, peer in self._exchange.peers.items() if peer.up}
+        synced = all(peer.passed >= self._barrier for peer in peers.values())
+        wait_s = TAKEOVER_S * sum(name < self._name for name in peers) + (0 if synced else SYNC_S)
+        if self._rest or now - self._progress_s >= wait_s:
+            self._barrier, self._rest = None, excess
+            self._evict()
+
+    # ------------------------------------------------------------ evicting
+    def _look(self) -> None:
+        self._budget.look(int(1000 * self._monotonic()))
+
+    def _growth(self) -> int:
+        """Bytes added since the last call."""
+        budget, before = self._budget, self._level
+        self._level = None
+        if budget.limit and budget.evicts:
+            self._look()
+            self._level = budget.eventual_used if budget.complete else None
+        return 0 if before is None or self._level is None else self._level - before
+
+    def _evict(self) -> None:
+        """One bounded step."""
+        most = KEYS_PER_STEP + 2 * (self._exchange.feed.head - self._head)
+        if self.pending:
+            budget, excess = self._budget, self._budget.eventual_excess
+            # Without a leader, linearizable databases cannot give up what they hold above their share.
+            overshoot = budget.used - budget.limit - budget.slack if budget.eventual_can_evict else 0
+            self._own = min(self._own, max(excess, overshoot))
+            self._received = min(self._received, max(excess - budget.slack, 0))
+            self._rest = min(self._rest, excess)
+            if self._own:
+                wanted = budget.ahead if excess <= budget.ahead and self._own < budget.ahead else self._own
+                self._own = _left(self._own, self._by_policy(wanted, most))
+            elif self._received:
+                self._received = _left(self._received, self._in_common_order(self._received, most))
+                self._progress_s = self._monotonic()
+            elif self._rest:
+                self._rest = _left(self._rest, self._by_policy(self._rest, most))
+        self._head = self._exchange.feed.head
+
+    def _evict_within_pipeline(self, _context: Context, wanted: int) -> int:
+        self._own = max(self._own + self._growth(), 0)
+        freed = self._by_policy(wanted, None)
+        self._own = max(self._own - freed, 0)
+        return freed
+
+    def _by_policy(self, wanted: int, most: int | None) -> int:
+        victims = self._budget.victims(eventual=True)
+        victims.choose(wanted, most)
+        return self._delete(victims)
+
+    def _in_common_order(self, wanted: int, most: int) -> int:
+        store, victims = self._exchange.store, self._budget.victims(eventual=True)
+        rng = Random(store.clock.now_ms // ORDER_MS)  # noqa: S311 -- must be the same on all members
+        victims.take(in_common_order(store.keyspace.databases, rng, most, expiring=victims.expiring), wanted, most)
+        return self._delete(victims)
+
+    def _delete(self, victims: Victims) -> int:
+        try:
+            for number, keys in victims.keys.items():
+                self._budget.count_evicted(self._runner.evict(number, keys))
+        finally:
+            victims.release()
+        self._growth()
+        return victims.freed
+
+
+def _left(owed: int, freed: int) -> int:
+    """What remains for later steps. Nothing does when no key could be evicted."""
+    return max(owed - freed, 0) if freed else 0

@@ -1,0 +1,188 @@
+"""``maxmemory`` in eventual databases: simulated members with the production budget and evictor."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from chaos.sim.eventual import DATABASE, EventualWorld
+from raftkv.config import Settings
+from raftkv.config.declared import POLICIES
+from raftkv.errors import OutOfMemoryError
+from raftkv.machine.machine import StateMachine
+from raftkv.server.eventual.eviction import KEYS_PER_STEP, Evictor
+from raftkv.server.memory import Budget
+from tests.simulation.eventual_single_writer import drain
+from tests.unit.test_memory import Node, commands
+
+LIMIT = 2 << 20
+VALUE = b"v" * 4000
+
+
+class Caches:
+    """Calls each member's evictor where the service does."""
+
+    def __init__(self, policy="allkeys-lru", nodes=3, **limits):
+        self.world = EventualWorld(1, nodes, **limits)
+        self.settings = Settings(maxmemory=str(LIMIT), maxmemory_policy=policy)
+        self.budgets, self.evictors, self.machines, self.peak = {}, {}, {}, 0
+        for name in self.world.names:
+            self.attach(name)
+
+    def attach(self, name, machine=None):
+        member, machine = self.world.members[name], machine or StateMachine()
+        budget = Budget(self.settings, machine, lambda: member.store.views, 1 << 30, Random(name))
+        budget.eventual_evicts = True
+        evictor = Evictor(name, budget, member.runner, member.exchange, lambda: self.world.now, lambda: True)
+        self.budgets[name], self.evictors[name], self.machines[name] = budget, evictor, machine
+        receive = member.exchange.receive
+
+        def received(*message):
+            receive(*message)
+            evictor.after_message()
+            self.peak = max(self.peak, budget.used)
+
+        member.exchange.receive = received
+        evictor.step()
+
+    def write(self, name, prefix, count, *options):
+        self.evictors[name].before_commands()
+        self.world.members[name].transaction([("SET", f"{prefix}:{n}", VALUE, *options) for n in range(count)])
+        self.evictors[name].after_commands()
+
+    def wait(self, seconds):
+        for _ in range(round(seconds / 0.02)):
+            self.world.step(0.02)
+            for evictor in self.evictors.values():
+                evictor.step()
+                evictor.after_commands()
+
+    def converge(self):
+        drain(self.world)
+        self.wait(1)
+        drain(self.world)
+        first, *others = (one.content() for one in self.world.members.values())
+        assert all(one == first for one in others)
+        assert not any(one.exchange.counters.repaired for one in self.world.members.values())
+        return set(first)
+
+    def assert_full(self, limit=LIMIT):
+        assert all(0.9 * limit < one.used <= limit for one in self.budgets.values())
+
+    @property
+    def evicted(self):
+        return sum(one.memory.evicted_keys for one in self.machines.values())
+
+
+@pytest.mark.parametrize("policy", [one for one in POLICIES if one != "noeviction"])
+def test_three_writers_stay_at_the_limit(policy):
+    caches = Caches(policy)
+    caches.write("n1", "lasting", 20)
+    for turn in range(30):
+        for name in caches.world.names:
+            caches.write(name, f"{name}:{turn}", 10, "EX", 1000 + turn)
+        caches.wait(0.04)
+    keys = caches.converge()
+    caches.assert_full()
+    assert caches.peak < 1.07 * LIMIT
+    assert 920 - len(keys) <= caches.evicted < 1.3 * (920 - len(keys))
+    assert (sum(key.startswith(b"lasting") for key in keys) == 20) == policy.startswith("volatile")
+
+
+@pytest.mark.parametrize("first_evicts", [True, False])
+def test_a_lowered_limit_is_reached_once_and_not_three_times(first_evicts):
+    caches = Caches()
+    caches.write("n2", "key", 450)
+    caches.converge()
+    caches.budgets["n1"].eventual_evicts = first_evicts
+    for budget in caches.budgets.values():
+        budget.heed(LIMIT // 2)
+    caches.wait(3)
+    caches.assert_full(LIMIT // 2)
+
+
+@pytest.mark.parametrize("drain_threshold", [50, 10_000], ids=["shards", "operations"])
+def test_a_healed_partition_is_bounded_and_brings_no_evicted_key_back(drain_threshold):
+    caches = Caches(drain_threshold=drain_threshold, drain_batch=20)
+    world = caches.world
+    caches.write("n1", "old", 400)
+    old = caches.converge()
+    world.sever("n3", "n1")
+    world.sever("n3", "n2")
+    for turn in range(15):
+        caches.write("n1", f"majority{turn}", 20)
+        caches.write("n3", f"minority{turn}", 20)
+        caches.wait(0.04)
+    caches.assert_full()
+    evicted = old - (world.members["n1"].content().keys() & world.members["n3"].content().keys())
+    world.crash("n2", lost=(5,))
+    caches.attach("n2")
+    keys = caches.converge()
+    assert evicted
+    assert not evicted & keys
+    assert caches.peak <= LIMIT + caches.budgets["n1"].slack
+    assert all(0.75 * LIMIT < one.used <= LIMIT for one in caches.budgets.values())
+
+
+def test_steps_are_bounded_and_commands_wait_for_them():
+    caches = Caches(nodes=1)
+    node, evictor = caches.world.members["n1"], caches.evictors["n1"]
+    node.transaction([("SET", number, "v") for number in range(5000)])
+    evictor.after_commands()
+    caches.world.step(1)
+    evictor.before_commands()
+    node.run("SET", "large", b"v" * (LIMIT - 300_000))
+    evictor.after_commands()
+    assert 0 < caches.evicted <= KEYS_PER_STEP + 2
+    assert evictor.behind
+    caches.wait(0.4)
+    assert not evictor.pending
+    caches.assert_full()
+
+
+@pytest.mark.parametrize(("policy", "allowed"), [("noeviction", True), ("volatile-lru", True), ("allkeys-lru", False)])
+def test_writes_are_refused_when_nothing_may_be_evicted(policy, allowed):
+    caches = Caches(policy, nodes=1)
+    caches.budgets["n1"].eventual_evicts = allowed
+    caches.write("n1", "key", 600)
+    caches.wait(0.1)
+    caches.evictors["n1"].before_commands()
+    assert caches.world.members["n1"].runner.full
+    assert caches.evicted == 0
+
+
+def test_a_pipeline_of_amplifying_commands_evicts_between_them():
+    caches = Caches(nodes=2)
+    caches.evictors["n1"].before_commands()
+    replies = caches.world.members["n1"].transaction([("SETRANGE", n, 200_000, "x") for n in range(40)])
+    assert not any(isinstance(one, OutOfMemoryError) for one in replies)
+    assert caches.world.members["n1"].store.views[DATABASE].size < 14
+    caches.evictors["n1"].after_commands()
+    assert caches.converge()
+
+
+@pytest.mark.parametrize(
+    ("policy", "orders", "share"),
+    [("allkeys-lru", 100, 0.2), ("allkeys-lru", 600, 0.5), ("volatile-lru", 400, 0.8)],
+)
+@pytest.mark.parametrize("cache_first", [True, False])
+def test_both_kinds_of_database_share_the_limit(policy, orders, share, cache_first):
+    caches, leader = Caches(policy, nodes=1), Node(quick=False)
+    caches.attach("n1", leader.machine)
+    leader.budget = budget = caches.budgets["n1"]
+
+    def cache(turn):
+        caches.write("n1", turn, 10, "EX", 1000)
+
+    def order(turn):
+        lines = [[b"SET", b"%d:%d" % (turn, n), VALUE] for n in range(10 * (10 * turn < orders))]
+        assert not any(isinstance(one, OutOfMemoryError) for one in leader.lead(commands("PING", *lines))[0])
+
+    for write in (cache, order) if cache_first else (order, cache):
+        for turn in range(70):
+            write(turn)
+            leader.lead()
+            caches.wait(0.02)
+    caches.assert_full()
+    assert (budget.used - budget.eventual_used) / LIMIT == pytest.approx(share, abs=0.03)
