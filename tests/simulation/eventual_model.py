@@ -12,7 +12,7 @@ from random import Random
 from typing import NamedTuple
 
 from chaos.sim.eventual import BEGAN_MS, DATABASE, EventualWorld, plain
-from tests.simulation.eventual_single_writer import drain
+from tests.simulation.eventual_single_writer import SCRIPT, drain, removed_member_writes
 
 KINDS = {
     "INCRBY": "string",
@@ -192,6 +192,13 @@ def _commands(random, kinds, unique):
     return [edit, ("PEXPIREAT", at)] if chance < 0.4 and kind != "string" else [edit]
 
 
+def _send(member, commands, *, scripted):
+    argvs = [(name, "k", *words) for name, *words in commands]
+    if scripted:
+        argvs = [("EVAL", SCRIPT % "pcall", 0, *(word for argv in argvs for word in (len(argv), *argv)))]
+    member.transaction(argvs)
+
+
 def _sync(world, a, b):
     """Let exactly these two members exchange everything."""
     world.heal(a, b)
@@ -233,13 +240,15 @@ def check_against_model(seed, steps=60):
                 history.append(f"replace {a}")
                 world.replace(a)
                 models[a] = Key(clock)
+                if removed_member_writes(Random(seed + step)):
+                    models[b].run(b"removed", "SET", -1)  # acknowledged, so the members must have it
         elif chance < 0.29:
             history.append(f"restart {a}")
             world.crash(a, lost=(0,))
         else:
             commands = _commands(random, kinds, unique)
             history.append(f"{a} {commands}")
-            world.members[a].transaction([(name, "k", *words) for name, *words in commands])
+            _send(world.members[a], commands, scripted=step % 3 == 0)
             for words in commands:
                 models[a].run(world.members[a].store.clock.replica, *words)
         world.step()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from tempfile import TemporaryDirectory
 
 from chaos.sim.eventual import DATABASE, EventualWorld, Node, plain
 from raftkv.commands.registry import Context
@@ -10,6 +11,7 @@ from raftkv.eventual.saved import dump, load
 from raftkv.machine.runner import Runner
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import Keyspace
+from tests.unit.test_eventual_fence import Raft
 
 TEMPLATES = {
     "string": """
@@ -40,6 +42,19 @@ TEMPLATES = {
     "database": "FLUSHDB; FLUSHALL; CLEAR",
 }
 """Commands by group. The words of WORDS stand for a random choice."""
+READS = {
+    "string": "BITCOUNT K; BITFIELD_RO K GET u4 4; BITPOS K 1; GETBIT K 6; LCS K K; SUBSTR K 0 1",
+    "hash": "HGETALL K; HKEYS K; HVALS K; HSTRLEN K V; HRANDFIELD K 100; HSCAN K 0 COUNT 100",
+    "set": "SMEMBERS K; SMISMEMBER K V V; SDIFF K K; SINTER K K; SUNION K K; SRANDMEMBER K 100; SSCAN K 0 COUNT 100",
+    "zset": """
+        ZCARD K; ZCOUNT K N N; ZDIFF 2 K K; ZINTER 2 K K; ZUNION 2 K K WITHSCORES; ZINTERCARD 2 K K; ZLEXCOUNT K - +;
+        ZMSCORE K V V; ZRANDMEMBER K 100; ZRANGEBYLEX K - +; ZRANGEBYSCORE K N N; ZREVRANGE K I I; ZREVRANGEBYLEX K + -;
+        ZREVRANGEBYSCORE K N N; ZREVRANK K V; ZSCAN K 0 COUNT 100; GEODIST K V V; GEOHASH K V; GEOPOS K V;
+        GEORADIUS_RO K 13 52 9 KM; GEORADIUSBYMEMBER_RO K V 9 KM; GEOSEARCH K FROMLONLAT 13 52 BYRADIUS 9 KM""",
+    "list": "LLEN K; SORT_RO K ALPHA",
+    "key": "TTL K; EXPIRETIME K; PEXPIRETIME K; TOUCH K K; KEYS *",
+}
+"""Sent to every node at the end. Their replies are compared in any order: nodes keep sets and hashes in different ones."""
 COMMANDS = {group: [one.split() for one in text.split(";")] for group, text in TEMPLATES.items()}
 WORDS = {
     "K": ("a", "a", "b", "{a}c"),
@@ -98,8 +113,39 @@ def _answer(keyspace, runner, way, commands):
     ]
 
 
+def _unordered(reply):
+    if isinstance(reply, dict):
+        reply = list(reply.items())
+    return sorted(map(repr, map(_unordered, reply))) if isinstance(reply, list | set | frozenset) else repr(reply)
+
+
+def _assert_reads(node, keyspace, choices, seed):
+    random = Random(seed)
+    keyspace.now_ms = node.store.clock.now_ms
+    for template in ";".join(READS.values()).split(";"):
+        argv = _command(random, [template.split()], choices)
+        (wanted,) = Runner().run(Context(keyspace, DATABASE, 1, Random(1)), [argv])
+        got = node.run(*argv)
+        assert _unordered(got) == _unordered(wanted), f"seed {seed}, {argv}: {got} != {wanted}"
+
+
+def removed_member_writes(random):
+    """Whether a removed member takes a write some time later, perhaps after a restart. The production fence decides."""
+    with TemporaryDirectory() as directory:
+        raft = Raft(directory)  # cut off before the removal reached its log: it still takes itself for a member
+        fence = raft.start()
+        fence.announce_removal()
+        if random.random() < 0.5:
+            fence = raft.start()
+        raft.wait(fence, random.choice((0, 60, 3600)))
+        return fence.refusal() is None
+
+
 def _disturb(world, writer):
-    """Break something now and then. Returns the writer, which moves only when every node has all its writes."""
+    """Break something now and then. Returns the writer, and whether a member was replaced.
+
+    The writer moves only when every node has all its writes.
+    """
     random = world.random
     chance, (a, b) = random.random(), random.sample(world.names, 2)
     if chance < 0.05:
@@ -108,12 +154,16 @@ def _disturb(world, writer):
         world.heal(a, b)
     elif chance < 0.13:
         world.crash(a, lost=(0,))
-    elif chance < 0.14 and a != writer:
+    elif chance < 0.14:
+        if a == writer:
+            drain(world)  # a member that leaves hands over what it has
+            writer = b
         world.replace(a)
+        return writer, True
     elif chance < 0.16:
         drain(world)
-        return a
-    return writer
+        writer = a
+    return writer, False
 
 
 def drain(world):
@@ -152,11 +202,14 @@ def check_single_writer(seed, form, requests=120):
         wanted = _answer(keyspace, runner, way, commands)
         assert got == wanted, f"seed {seed}, format {form}: {got} != {wanted} after {history[-4:]}"
         world.step(random.choice((0.005, 0.005, 0.05)))
-        writer = _disturb(world, writer)
+        writer, replaced = _disturb(world, writer)
+        if replaced and removed_member_writes(Random(len(history) + seed)):
+            _answer(keyspace, runner, "transaction", [[b"SET", b"a", b"written at a removed member"]])
         assert_shows(world.members[writer])
     drain(world)
     for name in world.names:
         assert_shows(world.members[name])
+        _assert_reads(world.members[name], keyspace, swarm[1], seed)
         restored = Node(world.wall)
         load(restored.store, dump(world.members[name].store))
         assert_shows(restored)

@@ -9,12 +9,13 @@ from raftkv.commands.registry import all_commands
 from raftkv.eventual.capture import Capture
 from raftkv.eventual.contents import Elements
 from raftkv.eventual.entries import Entry
-from raftkv.eventual.operations import FOREVER, WHOLE_KEY
+from raftkv.eventual.operations import FOREVER, WHOLE_KEY, Life
 from raftkv.eventual.retention import EXPIRED_A_STEP
 from raftkv.eventual.runner import ABSENT, ELSEWHERE
 from raftkv.eventual.saved import dump
+from raftkv.server.eventual.fence import WriteFence
 from tests.simulation.eventual_model import check_against_model
-from tests.simulation.eventual_single_writer import COMMANDS, check_single_writer
+from tests.simulation.eventual_single_writer import COMMANDS, READS, check_single_writer
 
 FORMATS = pytest.mark.parametrize("form", [1, 3])
 
@@ -43,6 +44,18 @@ def test_the_single_writer_sends_every_supported_write():
         and one.group not in {*ABSENT, "scripting", "eventual"}
     }
     assert supported - sent == ELSEWHERE | {"RESTORE", "RAFT.AS"}  # a script calls one; the other wraps scripts
+
+
+def test_the_single_writer_sends_every_supported_read():
+    sent = {words[0] for group in COMMANDS.values() for words in group}
+    sent |= {one.split()[0] for one in ";".join(READS.values()).split(";")}
+    supported = {
+        one.full_name
+        for one in all_commands()
+        if one.scope == "data" and not one.write and one.group not in {*ABSENT, "scripting", "eventual"}
+    }
+    # A script calls DUMP. The others depend on the node: its memory, its order of keys, expired keys it has not removed.
+    assert supported - sent == {"DUMP", "DBSIZE", "MEMORY", "OBJECT", "RANDOMKEY", "SCAN", "PFSELFTEST"}
 
 
 # ------------------------------------------------------------------ the oracles find injected bugs
@@ -81,6 +94,25 @@ def a_new_container_inherits_a_concurrent_ttl(monkeypatch):
     monkeypatch.setattr(Entry, "_applies", lambda _self, _over: True)
 
 
+def an_edit_drops_the_ttl(monkeypatch):
+    life = Capture._life
+
+    def dropped(self, operation):
+        if self.content is not None and self.content.touched and self.entry.deadlines:
+            return Life(list(self.entry.deadlines))
+        return life(self, operation)
+
+    monkeypatch.setattr(Capture, "_life", dropped)
+
+
+def the_fence_is_lifted_by_time(monkeypatch):
+    monkeypatch.setattr(WriteFence, "step", lambda self, _now: setattr(self, "_fenced", self.removal_pending))
+
+
+def the_fence_is_lifted_by_a_restart(monkeypatch):
+    monkeypatch.setattr(WriteFence, "_fence", lambda self: setattr(self, "_fenced", True))
+
+
 @pytest.mark.parametrize(
     ("bug", "check", "first_seed"),
     [
@@ -88,6 +120,9 @@ def a_new_container_inherits_a_concurrent_ttl(monkeypatch):
         (a_ttl_goes_with_an_overwritten_element, check_against_model, 0),
         (a_cut_counter_takes_no_ttl, check_against_model, 36),
         (a_new_container_inherits_a_concurrent_ttl, check_against_model, 0),
+        (an_edit_drops_the_ttl, lambda seed: check_single_writer(seed, 2), 0),
+        (the_fence_is_lifted_by_time, lambda seed: check_single_writer(seed, 2), 0),
+        (the_fence_is_lifted_by_a_restart, check_against_model, 0),
     ],
 )
 def test_an_injected_bug_is_found(monkeypatch, bug, check, first_seed):
