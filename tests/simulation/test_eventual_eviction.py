@@ -11,6 +11,7 @@ from raftkv.config import Settings
 from raftkv.config.declared import POLICIES
 from raftkv.errors import OutOfMemoryError
 from raftkv.machine.machine import StateMachine
+from raftkv.protocol.encoder import encode_commands
 from raftkv.server.eventual.eviction import KEYS_PER_STEP, Evictor
 from raftkv.server.memory import Budget
 from tests.simulation.eventual_single_writer import drain
@@ -123,6 +124,15 @@ def test_a_healed_partition_is_bounded_and_brings_no_evicted_key_back(drain_thre
     assert not evicted & keys
     assert caches.peak <= LIMIT + caches.budgets["n1"].slack
     assert all(0.75 * LIMIT < one.used <= LIMIT for one in caches.budgets.values())
+
+
+def test_a_read_among_writes_is_reported_to_other_members():
+    caches = Caches(nodes=1)
+    caches.write("n1", "key", 1)
+    view = caches.world.members["n1"].store.views[DATABASE]
+    view.ledger.take_reads()
+    done = view.run(encode_commands([[b"GET", b"key:0"]]), 0, 1, 2, writes=True)[1]  # 0 without the C extension
+    assert view.ledger.take_reads()[0] == [b"key:0"] * done
 
 
 def test_steps_are_bounded_and_commands_wait_for_them():
