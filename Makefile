@@ -95,6 +95,7 @@ all-tests: $(INSTALLED)
 	@$(BIN)/python -m pytest $(SPREAD)
 
 setup: system-packages $(INSTALLED)
+	@tests/setup/helm.sh
 
 # What was installed without a compiler lacks its C parts, and is installed again once there is one.
 system-packages:

@@ -1,5 +1,5 @@
 # For kubectl apply: docs/kubernetes.md. Rendered from chart/ by tests/unit/test_kubernetes.py.
-# chart e981ac59567579b1
+# chart b393a58ea0b651a5
 ---
 # Source: raftkv/templates/disruption.yaml
 # Machines are drained one by one: the next when the node is ready again elsewhere.
@@ -9,13 +9,13 @@ metadata:
   name: raftkv
   labels:
     app.kubernetes.io/name: raftkv
-    app.kubernetes.io/instance: raftkv
+    app.kubernetes.io/instance: "raftkv"
 spec:
   maxUnavailable: 1
   selector:
     matchLabels:
       app.kubernetes.io/name: raftkv
-      app.kubernetes.io/instance: raftkv
+      app.kubernetes.io/instance: "raftkv"
 
 ---
 # Source: raftkv/templates/services.yaml
@@ -26,12 +26,12 @@ metadata:
   name: raftkv
   labels:
     app.kubernetes.io/name: raftkv
-    app.kubernetes.io/instance: raftkv
+    app.kubernetes.io/instance: "raftkv"
 spec:
   type: ClusterIP
   selector:
     app.kubernetes.io/name: raftkv
-    app.kubernetes.io/instance: raftkv
+    app.kubernetes.io/instance: "raftkv"
   ports:
     - {name: redis, port: 7379, targetPort: redis}
 ---
@@ -43,17 +43,34 @@ metadata:
   name: raftkv-nodes
   labels:
     app.kubernetes.io/name: raftkv
-    app.kubernetes.io/instance: raftkv
+    app.kubernetes.io/instance: "raftkv"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: raftkv
-    app.kubernetes.io/instance: raftkv
+    app.kubernetes.io/instance: "raftkv"
   ports:
     - {name: redis, port: 7379, targetPort: redis}
     - {name: peers, port: 17379, targetPort: peers}
     - {name: http, port: 8379, targetPort: http}
+---
+# Source: raftkv/templates/services.yaml
+# For clients of eventual databases: every pod, because none is ready without a leader (docs/kubernetes.md).
+apiVersion: v1
+kind: Service
+metadata:
+  name: raftkv-eventual
+  labels:
+    app.kubernetes.io/name: raftkv
+    app.kubernetes.io/instance: "raftkv"
+spec:
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: raftkv
+    app.kubernetes.io/instance: "raftkv"
+  ports:
+    - {name: redis, port: 7379, targetPort: redis}
 
 ---
 # Source: raftkv/templates/statefulset.yaml
@@ -63,7 +80,7 @@ metadata:
   name: raftkv
   labels:
     app.kubernetes.io/name: raftkv
-    app.kubernetes.io/instance: raftkv
+    app.kubernetes.io/instance: "raftkv"
 spec:
   replicas: 3
   serviceName: raftkv-nodes
@@ -71,12 +88,12 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: raftkv
-      app.kubernetes.io/instance: raftkv
+      app.kubernetes.io/instance: "raftkv"
   template:
     metadata:
       labels:
         app.kubernetes.io/name: raftkv
-        app.kubernetes.io/instance: raftkv
+        app.kubernetes.io/instance: "raftkv"
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "8379"
@@ -100,7 +117,7 @@ spec:
                 labelSelector:
                   matchLabels:
                     app.kubernetes.io/name: raftkv
-                    app.kubernetes.io/instance: raftkv
+                    app.kubernetes.io/instance: "raftkv"
       containers:
         - name: raftkv
           image: "raftkv:0.1.0"

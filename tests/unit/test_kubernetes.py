@@ -58,11 +58,12 @@ def fingerprint() -> str:
     return digest.hexdigest()[:16]
 
 
-def render(**values: Any) -> str:
+def render(*flags: str, release: str = "raftkv", **values: Any) -> str:
     """What Helm makes of the chart; skips the test where there is no Helm."""
-    if shutil.which("helm") is None:
-        pytest.skip("helm (conda-forge: kubernetes-helm) is not installed")
-    words = ["helm", "template", "raftkv", CHART, "--namespace", "default", "--values", "-"]
+    helm = shutil.which("helm") or shutil.which(FOLDER.parents[1] / "build" / "helm" / "bin" / "helm")
+    if helm is None:
+        pytest.skip("helm is not installed; `make setup` gets it from conda-forge if micromamba is there")
+    words = [helm, "template", release, CHART, "--namespace", "default", "--values", "-", *flags]
     given = yaml.safe_dump({"secret": {"name": "raftkv"}} | values)
     done = subprocess.run(words, input=given, capture_output=True, text=True, check=False)
     if done.returncode:
@@ -112,11 +113,11 @@ def test_values_reach_the_manifests():
         service={"type": "LoadBalancer", "annotations": {"a/b": "c"}},
     )
     made = {one["kind"]: one for one in documents(text)}
-    assert [mistake(one) for one in documents(text)] == [""] * 5
+    assert [mistake(one) for one in documents(text)] == [""] * 6
     assert made["Secret"]["stringData"] == {"password": 'a"b: #1', "peer-secret": "0123"}
     container = made["StatefulSet"]["spec"]["template"]["spec"]["containers"][0]
     env = {one["name"]: one.get("value") for one in container["env"]}
-    assert (env["RAFTKV_SNAPSHOT_ENTRIES"], env["RAFTKV_READ_LEASE"]) == ("2000000", "true")
+    assert (env["RAFTKV_SNAPSHOT_ENTRIES"], env["RAFTKV_READ_LEASE"]) == ("2000000", "yes")
     assert env["RAFTKV_DATABASES"] == "jobs=2,cache=3"
     assert env["RAFTKV_PEERS"].count("=raftkv-") == 5
 
@@ -138,7 +139,7 @@ def test_certificates_reach_the_pods(http, scheme):
 def test_the_api_can_be_switched_on():
     made = documents(render(api={"enabled": True, "hosts": ["kv.example"]}))
     assert not any(map(mistake, made))
-    service, _ = (one["spec"] for one in made if one["kind"] == "Service")
+    service, *_ = (one["spec"] for one in made if one["kind"] == "Service")
     assert {"name": "api", "port": 9379, "targetPort": "api"} in service["ports"]
     (container,) = made[-1]["spec"]["template"]["spec"]["containers"]
     env = {one["name"]: one.get("value") for one in container["env"]}

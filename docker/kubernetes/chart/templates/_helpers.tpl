@@ -1,6 +1,6 @@
 {{- define "raftkv.labels" -}}
 app.kubernetes.io/name: raftkv
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end }}
 
 {{- define "raftkv.secret" -}}
@@ -9,7 +9,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 
 {{- /* What the others and clients call a pod. Kubernetes puts in the namespace. */ -}}
 {{- define "raftkv.domain" -}}
-{{ .Release.Name }}-nodes.$(POD_NAMESPACE).svc
+{{ include "raftkv.name" . }}-nodes.$(POD_NAMESPACE).svc
 {{- end }}
 
 {{- /* Not empty if probes and scrapes need TLS. YAML makes true of a yes without quotes. */ -}}
@@ -20,8 +20,44 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- define "raftkv.founders" -}}
 {{- $founders := list }}
 {{- range $place := until (int .Values.founders) }}
-{{- $pod := printf "%s-%d" $.Release.Name $place }}
+{{- $pod := printf "%s-%d" (include "raftkv.name" $) $place }}
 {{- $founders = append $founders (printf "%s=%s.%s:17379" $pod $pod (include "raftkv.domain" $)) }}
 {{- end }}
 {{- join "," $founders }}
+{{- end }}
+
+{{- /* The name of the objects. A pod's name is its node id, which has at most 32 characters and no dot. */ -}}
+{{- define "raftkv.name" -}}
+{{- $name := .Release.Name }}
+{{- if or (gt (len $name) 30) (contains "." $name) }}
+{{- printf "%s-%s" (replace "." "-" $name | trunc 22 | trimSuffix "-") (sha256sum $name | trunc 6) }}
+{{- else }}{{ $name }}{{ end }}
+{{- end }}
+
+{{- /* A cluster id has at most 64 characters. */ -}}
+{{- define "raftkv.clusterId" -}}
+{{- $name := include "raftkv.name" . }}
+{{- if gt (add (len .Release.Namespace) (len $name)) 63 }}{{ sha256sum .Release.Namespace | trunc 16 }}
+{{- else }}$(POD_NAMESPACE){{ end }}.{{ $name }}
+{{- end }}
+
+{{- /* A value as the node reads it. Helm makes floats of numbers, and booleans of yes and no. */ -}}
+{{- define "raftkv.text" -}}
+{{- $parts := list }}
+{{- if kindIs "bool" . }}{{ ternary "yes" "no" . }}
+{{- else if kindIs "float64" . }}{{ if eq (floor .) . }}{{ printf "%.0f" . }}{{ else }}{{ . }}{{ end }}
+{{- else if kindIs "slice" . }}
+{{- range . }}{{ $parts = append $parts (include "raftkv.text" .) }}{{ end }}{{ join "," $parts }}
+{{- else if kindIs "map" . }}
+{{- range $key, $one := . }}{{ $parts = append $parts (printf "%s=%s" $key (include "raftkv.text" $one)) }}{{ end }}
+{{- join "," $parts }}
+{{- else }}{{ . }}{{ end }}
+{{- end }}
+
+{{- /* A secret, quoted. One whose spelling YAML has lost is refused. */ -}}
+{{- define "raftkv.password" -}}
+{{- $text := include "raftkv.text" . }}
+{{- if not (or (kindIs "string" .) (kindIs "int64" .) (regexMatch "^[0-9]{1,15}$" $text)) }}
+{{- fail "a password or secret is not text: put it in quotes, or use --set-string" }}
+{{- end }}{{ quote $text }}
 {{- end }}

@@ -2,7 +2,7 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "raftkv.name" . }}
   labels: {{- include "raftkv.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1

@@ -5,6 +5,6 @@ metadata:
   name: {{ include "raftkv.secret" . }}
   labels: {{- include "raftkv.labels" . | nindent 4 }}
 stringData:
-  password: {{ required "set secret.password and secret.peerSecret, or secret.name to a Secret with the keys password and peer-secret" .Values.secret.password | quote }}
-  peer-secret: {{ required "secret.peerSecret is missing: any long random text, which only the nodes know" .Values.secret.peerSecret | quote }}
+  password: {{ required "set secret.password and secret.peerSecret, or secret.name to a Secret with the keys password and peer-secret" .Values.secret.password | include "raftkv.password" }}
+  peer-secret: {{ required "secret.peerSecret is missing: any long random text, which only the nodes know" .Values.secret.peerSecret | include "raftkv.password" }}
 {{- end }}

@@ -2,7 +2,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "raftkv.name" . }}
   labels: {{- include "raftkv.labels" . | nindent 4 }}
   {{- with .Values.service.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
@@ -20,7 +20,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-nodes
+  name: {{ include "raftkv.name" . }}-nodes
   labels: {{- include "raftkv.labels" . | nindent 4 }}
 spec:
   clusterIP: None
@@ -30,3 +30,15 @@ spec:
     - {name: redis, port: 7379, targetPort: redis}
     - {name: peers, port: 17379, targetPort: peers}
     - {name: http, port: 8379, targetPort: http}
+---
+# For clients of eventual databases: every pod, because none is ready without a leader (docs/kubernetes.md).
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "raftkv.name" . }}-eventual
+  labels: {{- include "raftkv.labels" . | nindent 4 }}
+spec:
+  publishNotReadyAddresses: true
+  selector: {{- include "raftkv.labels" . | nindent 4 }}
+  ports:
+    - {name: redis, port: 7379, targetPort: redis}

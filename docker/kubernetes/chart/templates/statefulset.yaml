@@ -1,11 +1,11 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "raftkv.name" . }}
   labels: {{- include "raftkv.labels" . | nindent 4 }}
 spec:
   replicas: {{ int .Values.replicas }}
-  serviceName: {{ .Release.Name }}-nodes
+  serviceName: {{ include "raftkv.name" . }}-nodes
   podManagementPolicy: Parallel # no node is ready before a majority runs
   selector:
     matchLabels: {{- include "raftkv.labels" . | nindent 6 }}
@@ -55,7 +55,7 @@ spec:
       {{- end }}
       containers:
         - name: raftkv
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion | include "raftkv.text" }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           # Who is no founder, or was told to by the file join, waits until it is added to the running cluster.
           command:
@@ -68,7 +68,7 @@ spec:
           env:
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: RAFTKV_NODE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - {name: RAFTKV_CLUSTER_ID, value: "$(POD_NAMESPACE).{{ .Release.Name }}"}
+            - {name: RAFTKV_CLUSTER_ID, value: "{{ include "raftkv.clusterId" . }}"}
             - {name: RAFTKV_PEERS, value: "{{ include "raftkv.founders" . }}"}
             - {name: RAFTKV_LISTEN, value: "0.0.0.0:7379"}
             - {name: RAFTKV_PEER_LISTEN, value: "0.0.0.0:17379"}
@@ -76,8 +76,8 @@ spec:
             - {name: RAFTKV_ADVERTISE, value: "$(RAFTKV_NODE_ID).{{ include "raftkv.domain" . }}:7379"}
             - {name: RAFTKV_PEER_ADVERTISE, value: "$(RAFTKV_NODE_ID).{{ include "raftkv.domain" . }}:17379"}
             {{- if .Values.api.enabled }}
-            {{- $service := printf "%s.$(POD_NAMESPACE)" .Release.Name }}
-            {{- $own := list .Release.Name $service (printf "%s.svc" $service) (printf "%s.svc.cluster.local" $service) }}
+            {{- $service := printf "%s.$(POD_NAMESPACE)" include "raftkv.name" . }}
+            {{- $own := list (include "raftkv.name" .) $service (printf "%s.svc" $service) (printf "%s.svc.cluster.local" $service) }}
             - {name: RAFTKV_API_LISTEN, value: "0.0.0.0:9379"}
             - {name: RAFTKV_API_HOSTS, value: {{ concat $own .Values.api.hosts | join "," | quote }}}
             {{- end }}
@@ -95,8 +95,17 @@ spec:
             - {name: RAFTKV_TLS_HTTP, value: "{{ .Values.tls.http }}"}
             {{- end }}
             {{- range $name, $value := .Values.settings }}
+            {{- $name = replace "-" "_" $name }}
+            {{- if not (kindIs "invalid" $value) }}
             - name: RAFTKV_{{ upper $name }}
-              value: {{ if kindIs "float64" $value }}{{ int64 $value | quote }}{{ else }}{{ $value | toString | quote }}{{ end }}
+              {{- if has $name (list "requirepass" "admin_password" "peer_secret") }}
+              value: {{ include "raftkv.password" $value }}
+              {{- else if and (eq $name "tls_auth_clients_user") (eq (toString $value) "false") }}
+              value: "off"
+              {{- else }}
+              value: {{ include "raftkv.text" $value | quote }}
+              {{- end }}
+            {{- end }}
             {{- end }}
           ports:
             - {name: redis, containerPort: 7379}
