@@ -5,6 +5,7 @@ The layout, little-endian::
     header    "RAFTBKUP", u32 crc32c of what follows in the header, u32 format version, u32 bytes of the rest;
               the rest is JSON: the fields of Origin
     snapshot  byte for byte as persistence.snapshots wrote it, ``snapshot_bytes`` of them
+    eventual  format 2 only: a second snapshot, which the header's field ``eventual`` describes (EventualPart)
     trailer   u32 bytes of JSON, u32 crc32c of it, the JSON: the fields of Facts; u32 crc32c of everything before it
 
 What is known beforehand stands in the header, so that a backup can be written into a pipe; what only its
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 from datetime import UTC, datetime
 from struct import Struct
 from typing import Any, Protocol, TypeVar
@@ -24,10 +25,12 @@ from crc32c import crc32c
 
 from persistence.errors import CorruptBackupError, CorruptSnapshotError, SnapshotError
 from persistence.files import Files, Readable
+from persistence.snapshot_file import declared_bytes
 from persistence.snapshots import SnapshotContent, SnapshotMeta
 
 MAGIC = b"RAFTBKUP"
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
+"""Format 1 is still written when there is no eventual part, so that older releases can read the file."""
 SUFFIX = ".backup"
 PART_SUFFIX = ".part"
 JSON_BYTES_MAX = 64 << 10
@@ -39,7 +42,18 @@ _PREFIX = Struct("<8sIII")
 _TRAILER = Struct("<II")
 _U32 = Struct("<I")
 
-T = TypeVar("T", bound="Origin | Facts")
+T = TypeVar("T", bound="Origin | Facts | EventualPart")
+
+
+@dataclass(frozen=True, slots=True)
+class EventualPart:
+    """Describes the snapshot of eventual databases. Lists are comma-separated."""
+
+    databases: str
+    keys: int
+    snapshot_bytes: int
+    missing: str
+    """Members whose latest writes it may lack."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +71,12 @@ class Origin:
     """When it was begun, ms since the Unix epoch, by the clock of whoever wrote it."""
     program: str
     """What wrote it, with its version."""
+    eventual: EventualPart | None = None
+
+    @property
+    def total_bytes(self) -> int:
+        """The size of both snapshots."""
+        return self.snapshot_bytes + (self.eventual.snapshot_bytes if self.eventual else 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +113,8 @@ def stream_backup(
 ) -> BackupInfo:
     """Write a backup of the snapshot that ``read(offset, length)`` gives, each byte once and in order.
 
+    The snapshot of eventual databases, if ``origin`` has one, follows at offset ``origin.snapshot_bytes``.
+
     Everything is verified, decompression included, as it passes. Raises CorruptSnapshotError when it does not verify or
     is another snapshot than ``origin`` says, SnapshotError when it ends early; what was written is no backup then.
     """
@@ -104,6 +126,11 @@ def stream_backup(
         observer.feed(piece)
     stamp_ms, keys = observer.finish()
     facts = Facts(stamp_ms, keys, content.content_bytes)
+    if origin.eventual is not None:
+        start, size = origin.snapshot_bytes, origin.eventual.snapshot_bytes
+        second = _Passing("the eventual snapshot", size, lambda at, length: read(start + at, length), passing.put)
+        for _ in SnapshotContent(second):
+            pass
     text = _encode_json(facts)
     passing.put(_TRAILER.pack(len(text), crc32c(text)) + text)
     passing.put(_U32.pack(passing.crc))
@@ -154,11 +181,13 @@ class Backup:
         rest = self._take(_PREFIX.size, length)
         if crc32c(rest, crc32c(prefix[12:])) != crc:
             raise self._damage(8, "the checksum of the header does not match")
-        if version != FORMAT_VERSION:
-            raise self._damage(12, f"format version {version} is unknown, this program reads {FORMAT_VERSION}")
+        if not 1 <= version <= FORMAT_VERSION:
+            raise self._damage(12, f"format version {version} is unknown, this program reads 1 to {FORMAT_VERSION}")
         self.origin = self._decode(rest, Origin, _PREFIX.size)
+        if version > 1:
+            self.origin = replace(self.origin, eventual=self._decode(rest, EventualPart, _PREFIX.size, "eventual"))
         self._header = prefix + rest
-        self._trailer, self.facts = self._read_trailer(len(self._header) + self.origin.snapshot_bytes)
+        self._trailer, self.facts = self._read_trailer(len(self._header) + self.origin.total_bytes)
         self.meta = SnapshotContent(self._snapshot(None)).meta
         _check_origin(file.path, self.meta, self.origin)
 
@@ -174,11 +203,21 @@ class Backup:
 
         content = SnapshotContent(self._snapshot(note), bytes_max=self.facts.content_bytes)
         yield from content
+        stop = len(self._header) + self.origin.total_bytes
+        for at in range(len(self._header) + self.origin.snapshot_bytes, stop, PIECE_BYTES):
+            note(self._take(at, min(PIECE_BYTES, stop - at)))
         end = self.size_bytes - _U32.size
         if crc32c(self._trailer[:-4], crc[0]) != _U32.unpack(self._trailer[-4:])[0]:
             raise self._damage(end, "the checksum over the whole file does not match")
         if content.content_bytes != self.facts.content_bytes:
             raise self._damage(end, "the snapshot has another size than the trailer says")
+
+    def eventual_content(self) -> Iterator[bytes]:
+        """The content of the eventual part, if there is one; it is verified only once the iteration has ended."""
+        if self.origin.eventual is not None:
+            start = len(self._header) + self.origin.snapshot_bytes
+            part = _Slice(self._file, start, self.origin.eventual.snapshot_bytes)
+            yield from SnapshotContent(part, bytes_max=declared_bytes(part))
 
     def _snapshot(self, note: Callable[[bytes], None] | None) -> _Passing:
         start, size = len(self._header), self.origin.snapshot_bytes
@@ -202,11 +241,12 @@ class Backup:
             raise self._damage(self.size_bytes, f"the file ends after {self.size_bytes} bytes")
         return data
 
-    def _decode(self, text: bytes, kind: type[T], at: int) -> T:
+    def _decode(self, text: bytes, kind: type[T], at: int, within: str = "") -> T:
+        scalars = [one for one in fields(kind) if one.name != "eventual"]
         try:
-            found = json.loads(text)
-            made = kind(**{one.name: found[one.name] for one in fields(kind)})
-            if any(type(getattr(made, one.name)).__name__ != one.type for one in fields(kind)):
+            found = json.loads(text)[within] if within else json.loads(text)
+            made = kind(**{one.name: found[one.name] for one in scalars})
+            if any(type(getattr(made, one.name)).__name__ != one.type for one in scalars):
                 raise TypeError("a field has another type")
             if any(isinstance(value, int) and value < 0 for value in asdict(made).values()):
                 raise ValueError("a number is negative")
@@ -232,6 +272,22 @@ def show_time(stamp_ms: int) -> str:
 def is_backup(file: Readable) -> bool:
     """Whether it begins as a backup does."""
     return file.pread(len(MAGIC), 0) == MAGIC
+
+
+class _Slice:
+    """A range of a file, read as a file of its own."""
+
+    def __init__(self, file: Readable, start: int, size: int) -> None:
+        self.path = f"{file.path} (eventual part)"
+        self._file = file
+        self._start = start
+        self._size = size
+
+    def size(self) -> int:
+        return self._size
+
+    def pread(self, length: int, offset: int) -> bytes:
+        return self._file.pread(max(0, min(length, self._size - offset)), self._start + offset)
 
 
 class _Passing:
@@ -284,11 +340,11 @@ def _check_origin(path: str, meta: SnapshotMeta, origin: Origin) -> None:
 
 
 def _encode_json(value: Origin | Facts) -> bytes:
-    found: dict[str, Any] = asdict(value)
+    found: dict[str, Any] = {name: one for name, one in asdict(value).items() if one is not None}
     return json.dumps(found, sort_keys=True).encode()
 
 
 def _encode_header(origin: Origin) -> bytes:
     rest = _encode_json(origin)
-    checked = Struct("<II").pack(FORMAT_VERSION, len(rest)) + rest
+    checked = Struct("<II").pack(FORMAT_VERSION if origin.eventual else 1, len(rest)) + rest
     return MAGIC + _U32.pack(crc32c(checked)) + checked

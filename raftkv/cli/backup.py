@@ -60,6 +60,7 @@ def backup(
             "--stale", help="Take the newest snapshot that the node has: this needs no leader, and lacks later writes."
         ),
     ] = False,
+    no_eventual: Annotated[bool, typer.Option("--no-eventual", help="Leave eventual databases out.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """Write a backup of all that was acknowledged before the command was given.
@@ -77,8 +78,8 @@ def backup(
 
     began = time.monotonic()
     try:
-        with RemoteSnapshot(endpoint, stale=stale) as remote:
-            read = _shown(remote.read, remote.origin.snapshot_bytes) if sys.stderr.isatty() else remote.read
+        with RemoteSnapshot(endpoint, stale=stale, eventual=not no_eventual) as remote:
+            read = _shown(remote.read, remote.origin.total_bytes) if sys.stderr.isatty() else remote.read
             if output == "-":
                 info = files.stream(_to_stdout, remote.origin, read)
                 sys.stdout.buffer.flush()
@@ -88,16 +89,16 @@ def backup(
         raise
     except (RaftKVError, OSError) as error:
         _fail(error)
+    if remote.left_out:
+        remedy = "" if no_eventual else ", which need cluster version 4. redis-cli --rdb FILE takes them, too"
+        print(f"not in it: eventual databases ({remote.left_out}){remedy}", file=sys.stderr)
     if as_json:
+        print(missing_writes(info.origin), end="", file=sys.stderr)
         took = {"seconds": round(time.monotonic() - began, 3)}
         print(json.dumps(fields(info) | took | {"left_out": remote.left_out}))
         return
     seconds = max(time.monotonic() - began, 1e-3)
     print(f"{told(info)}\n{seconds:.1f} s, {info.size_bytes / seconds / 1e6:.1f} MB/s; verified", file=sys.stderr)
-    if remote.left_out:
-        print(
-            f"not in it: eventual databases ({remote.left_out}). redis-cli --rdb FILE takes them, too", file=sys.stderr
-        )
 
 
 @app.command("info")
@@ -133,11 +134,22 @@ def told(info: BackupInfo) -> str:
     """For people."""
     from raftkv.offline.backup import show_time
 
-    origin, facts = info.origin, info.facts
+    origin, facts, part = info.origin, info.facts, info.origin.eventual
+    eventual = f"eventual databases ({part.databases}): {part.keys:,} keys\n{missing_writes(origin)}" if part else ""
     return (
         f"cluster {origin.cluster_id}, taken from {origin.node_id} at {show_time(origin.taken_ms)} ({origin.program})\n"
         f"up to entry {origin.index}, term {origin.term}, of {show_time(facts.stamp_ms)}\n"
-        f"{facts.keys:,} keys, {facts.content_bytes:,} bytes in a file of {info.size_bytes:,}"
+        f"{eventual}{facts.keys:,} keys, {facts.content_bytes:,} bytes in a file of {info.size_bytes:,}"
+    )
+
+
+def missing_writes(origin: Origin) -> str:
+    """A line that names the members whose latest writes the backup may lack; empty if there are none."""
+    if origin.eventual is None or not origin.eventual.missing:
+        return ""
+    return (
+        f"warning: eventual databases may lack the latest writes of {origin.eventual.missing}: "
+        f"unreachable from {origin.node_id}, or too far ahead of it\n"
     )
 
 
@@ -177,22 +189,32 @@ class RemoteSnapshot:
     A connection that breaks is made anew; what was read is not read again.
     """
 
-    def __init__(self, endpoint: Endpoint, *, stale: bool) -> None:
+    def __init__(self, endpoint: Endpoint, *, stale: bool, eventual: bool = True) -> None:
         """Raises ReplyError, OSError."""
-        from raftkv.cli.connection import as_fields
-        from raftkv.offline.backup import Origin
+        from raftkv.cli.connection import ReplyError, as_fields
+        from raftkv.offline.backup import EventualPart, Origin
 
         self._endpoint = endpoint
         taken_ms = SystemClock().wall_ms()
         with self._connect(BEGIN_S) as connection:
-            begun = as_fields(connection.ask("RAFT.BACKUP", "BEGIN", *(["STALE"] if stale else [])))
+            words = ["RAFT.BACKUP", "BEGIN", *(["STALE"] if stale else [])]
+            try:
+                begun = as_fields(connection.ask(*words, *(["EVENTUAL"] if eventual else [])))
+            except ReplyError as error:
+                if "syntax error" not in str(error):
+                    raise
+                begun = as_fields(connection.ask(*words))  # an older release
+        part = None
+        if "eventual_size" in begun:
+            keys, size = int(begun["eventual_keys"]), int(begun["eventual_size"])
+            part = EventualPart(begun["eventual_databases"], keys, size, begun["eventual_missing"])
         self._id = begun["id"]
         self._piece = int(begun["piece"])
         self.left_out = begun.get("left_out", "")  # older nodes have no eventual databases
-        """Databases that are eventual, and so in no snapshot of the cluster."""
+        """Eventual databases that the backup does not hold."""
         self.origin: Origin = Origin(
             begun["cluster"], begun["node"], int(begun["index"]), int(begun["term"]), int(begun["size"]), taken_ms,
-            begun["program"],
+            begun["program"], part,
         )  # fmt: skip
         self._connection: Connection | None = None
 

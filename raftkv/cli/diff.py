@@ -45,7 +45,12 @@ def diff(
         old, new = load_point(a), load_point(b)
         for one in (old, new):
             print(_told(one), file=sys.stderr)
-        for found in differences(old.databases, new.databases, counts, os.fsencode(match)):
+        # A source that does not hold an eventual database says nothing about its keys.
+        skipped = [one for one in old.left_out + new.left_out if old.eventual or new.eventual]
+        if skipped:
+            numbers = ",".join(map(str, skipped))
+            print(f"not compared: eventual databases ({numbers}), which only one side holds", file=sys.stderr)
+        for found in differences(old.databases, new.databases, counts, os.fsencode(match), skipped):
             print(_as_json(found, keys_only=keys_only) if as_json else line(found, keys_only=keys_only))
     except RaftKVError as error:
         print(f"raftkv diff: {error.message}", file=sys.stderr)

@@ -50,6 +50,7 @@ def restore(
         typer.Option("--cluster-id", metavar="ID", help="Id of the new cluster. Default: random; needed with several members.",
                      show_default=False),
     ] = "",
+    no_eventual: Annotated[bool, typer.Option("--no-eventual", help="Leave eventual databases empty.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object on standard output.")] = False,
 ) -> None:  # fmt: skip
     """Make the data directory of a node of a NEW cluster with the state of a backup, or of a point in an archive.
@@ -67,6 +68,15 @@ def restore(
         check_destination(str(data))
         point = _point(source, archive, _target(to_index, to_time))
         print(f"entry {point.index}, term {point.term}, of cluster {point.cluster_id} is loaded", file=sys.stderr)
+        if no_eventual:
+            point.eventual, point.eventual_id = None, ""
+        elif point.left_out:
+            numbers = ",".join(map(str, point.left_out))
+            print(
+                f"warning: eventual databases ({numbers}) will be empty: {source} does not hold them", file=sys.stderr
+            )
+        elif point.eventual is not None and archive is not None:
+            print("warning: eventual databases are as of the backup: an archive does not hold them", file=sys.stderr)
         chosen = new_cluster_id(cluster_id, secrets.token_hex(8), point, members)
         _check("cluster_id", chosen, "--cluster-id")
         made = make(point, str(data), node_id=node_id, members=members, cluster_id=chosen, disk_id=secrets.token_hex(8))
@@ -127,6 +137,8 @@ def closing(made: Restored, point: Point, node_id: str, members: dict[str, str],
     peers = ",".join(f"{one}={address}" for one, address in members.items())
     given = f" --peers {peers}" if len(members) > 1 else ""
     yield f"restored     entry {point.index}, of {show_time(point.machine.stamp_ms)}: {made.keys:,} keys"
+    if point.eventual is not None:
+        yield f"eventual     {made.eventual_keys:,} keys"
     yield f"digest       {made.digest}"
     yield f"new cluster  {made.cluster_id} (was {point.cluster_id})"
     yield f"start        raftkv server --id {node_id} --cluster-id {made.cluster_id} --data {quote(str(data))}{given} ...   (the rest as before)"

@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from persistence.backup import Backup, BackupInfo, Origin, save_backup, show_time, stream_backup
+from persistence.backup import Backup, BackupInfo, EventualPart, Origin, save_backup, show_time, stream_backup
 from persistence.errors import PersistenceError
 from persistence.files import Files, OsFiles
 from raftkv.errors import RaftKVError
 from raftkv.machine.summary import StateSummary
 
-__all__ = ["BackupInfo", "Origin", "info", "opened", "save", "show_time", "stream", "told", "verify"]
+__all__ = ["BackupInfo", "EventualPart", "Origin", "info", "opened", "save", "show_time", "stream", "told", "verify"]
 
 Read = Callable[[int, int], bytes]
 """``read(offset, length)``: at least one byte of a snapshot, at most ``length``."""
@@ -58,6 +58,8 @@ def verify(path: str, files: Files | None = None) -> BackupInfo:
     with opened(path, files) as backup:
         for piece in backup:
             summary.feed(piece)
+        for _ in backup.eventual_content():
+            pass
         found, facts = summary.finish(), backup.facts
         if found != (facts.stamp_ms, facts.keys):
             raise RaftKVError(f"{path} does not hold what its trailer says: {found[1]} keys, not {facts.keys}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
@@ -69,13 +69,19 @@ class Counts:
 
 
 def differences(
-    a: Iterable[Database], b: Iterable[Database], counts: Counts, pattern: bytes = ALL_KEYS
+    a: Iterable[Database],
+    b: Iterable[Database],
+    counts: Counts,
+    pattern: bytes = ALL_KEYS,
+    skipped: Collection[int] = (),
 ) -> Iterator[Difference]:
     """Database by database, keys in order. Equal are two keys of the same type, value and expiry; of a list the order
     counts, of other containers it does not. Raises CommandError for a pattern that is too long.
     """
     matches = compile_glob(pattern) if pattern != ALL_KEYS else _any  # the matcher's ``*`` leaves out the empty key
     for number, (one, other) in enumerate(zip(a, b, strict=True)):
+        if number in skipped:
+            continue
         before, after = ({key: rest for key, *rest in live(database) if matches(key)} for database in (one, other))
         for key in sorted(before.keys() | after.keys()):
             old, new = before.get(key), after.get(key)

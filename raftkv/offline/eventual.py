@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 from persistence.errors import CorruptionError
 from persistence.files import Files
-from persistence.snapshots import SnapshotStore
+from persistence.snapshots import SnapshotMeta, SnapshotStore
 from persistence.wal import Log, LogOptions
-from raftkv.eventual.saved import load, replay
+from raftkv.eventual.saved import dump, entry_of, load, replay
 from raftkv.eventual.stamps import REPLICA_BYTES
 from raftkv.eventual.store import Store
 
 LOG: Final = "eventual-log"
 """Where it is, a node has such databases."""
 SNAPSHOTS: Final = "eventual-snapshots"
+RESTORED: Final = SnapshotMeta(2, 1, b"")
+"""A restored log begins after entry 1, so that :func:`recover` notices when its snapshot is damaged or missing."""
 
 
 def recover(store: Store, place: Path, options: LogOptions, files: Files | None) -> tuple[Log, SnapshotStore, int]:
@@ -38,6 +41,26 @@ def recover(store: Store, place: Path, options: LogOptions, files: Files | None)
         log.close()
         raise
     return log, snapshots, covered
+
+
+def loaded(chunks: Iterable[bytes], now_ms: int) -> Store:
+    """The store in the content of a snapshot. Raises InvariantError, and what ``chunks`` raises."""
+    store = Store(bytes(REPLICA_BYTES), lambda: now_ms)
+    load(store, chunks)
+    store.keyspace.now_ms = now_ms
+    return store
+
+
+def install(store: Store, place: Path, files: Files) -> None:
+    """Write the snapshot and the log from which a node starts with this store. Raises PersistenceError, OSError."""
+    writer = SnapshotStore(str(place / SNAPSHOTS), files).begin(RESTORED)
+    for chunk in dump(store):
+        writer.write(chunk)
+    writer.commit()
+    with Log.open(str(place / LOG), files=files) as log:
+        log.append(RESTORED.index, RESTORED.term, entry_of([], store.format))
+    if log.failed is not None:
+        raise log.failed
 
 
 def looked_at(place: Path, files: Files, now_ms: int) -> Store:

@@ -7,12 +7,13 @@ taken is a setting of that cluster. The keys of the whole state must fit into me
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from itertools import chain
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from persistence.archive import BaseFile, Place, Run, entries_after, header_of, runs
 from persistence.backup import Backup, is_backup, show_time
@@ -33,6 +34,9 @@ from raftkv.machine.machine import StateMachine
 from raftkv.offline.backup import told
 from raftkv.offline.state import load_snapshot
 from raftkv.store.keyspace import Database
+
+if TYPE_CHECKING:
+    from raftkv.eventual.store import Store
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 SECONDS_DIGITS_MAX = 12
@@ -81,13 +85,21 @@ class Point:
     machine: StateMachine
     note: str = ""
     """What whoever uses it should know."""
-    eventual: Mapping[int, Database] = field(default_factory=dict)
-    """Databases that no snapshot of the cluster holds; a stopped node has its own state of them."""
+    eventual: Store | None = None
+    """The eventual databases of a stopped node or a backup; archives and snapshot files do not hold them."""
+    eventual_id: str = ""
+    """Identifies the backup that they come from."""
+
+    @property
+    def left_out(self) -> tuple[int, ...]:
+        """Eventual databases whose keys the source does not hold."""
+        return self.machine.eventual if self.eventual is None else ()
 
     @property
     def databases(self) -> list[Database]:
         """All of them."""
-        return [self.eventual.get(number, one) for number, one in enumerate(self.machine.keyspace.databases)]
+        views = {} if self.eventual is None else self.eventual.views
+        return [views.get(number, one) for number, one in enumerate(self.machine.keyspace.databases)]
 
 
 def parse_time(text: str) -> int:
@@ -180,13 +192,18 @@ def of_backup(path: str, files: Files | None = None) -> Point:
 
 
 def _of_backup(backup: Backup, path: str) -> Point:
-    machine = StateMachine.for_replay()
+    machine, origin = StateMachine.for_replay(), backup.origin
+    point = Point(path, origin.cluster_id, origin.index, origin.term, machine)
     try:
         machine.load(backup)
+        if origin.eventual is not None:
+            from raftkv.offline.eventual import loaded
+
+            point.eventual = loaded(backup.eventual_content(), origin.taken_ms)
+            point.eventual_id = f"{origin.node_id} {origin.taken_ms}"
     except InvariantError as error:
         raise RaftKVError(f"{path}: {error.message}") from error
-    origin = backup.origin
-    return Point(path, origin.cluster_id, origin.index, origin.term, machine)
+    return point
 
 
 def of_archive(path: str, target: Target = NEWEST, files: Files | None = None, aborts: Aborts | None = None) -> Point:
@@ -295,7 +312,7 @@ def _apply(start: Point, source: str, entries: Iterator[Archived], target: Targe
             ) from error
     if not index or (target.index is not None and index != target.index):
         raise RaftKVError(f"{source} ends with entry {index}, {target} was asked for")
-    return Point(source, start.cluster_id, index, term, machine, start.note)
+    return replace(start, source=source, index=index, term=term)
 
 
 # ------------------------------------------------------------------ a stopped node
@@ -328,7 +345,7 @@ def _of_node(path: str, files: Files) -> Point:
                 if machine.eventual:
                     from raftkv.offline.eventual import looked_at
 
-                    start.eventual = looked_at(Path(path), layer, machine.stamp_ms).views
+                    start.eventual = looked_at(Path(path), layer, machine.stamp_ms)
                 return start
         finally:
             layer.close()

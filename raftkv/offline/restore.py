@@ -6,7 +6,9 @@ state and log are complete and durable, and the last step says that it has arriv
 * one snapshot, the state after the point's entry, with the new members as its configuration. The members' disks are not
   in it (the leader registers them when it meets them), so that it is the same on every node that is restored alike;
 * a log that goes on from it: the hard state with the point's term, without a vote, and two empty entries that carry
-  the point's index and term, as a survivor's log has them (:mod:`raftkv.consensus.survivor`).
+  the point's index and term, as a survivor's log has them (:mod:`raftkv.consensus.survivor`);
+* the eventual databases, if the source holds them, with their stamps. A node draws a new replica id at each start, so
+  it never issues one of those stamps again.
 
 The new cluster has an id of its own, which members prove to each other when they connect: nodes of the old cluster are
 never talked to. With several members it is derived from the state, so that nodes which were restored to different
@@ -30,8 +32,8 @@ from persistence.snapshots import SnapshotMeta, SnapshotStore
 from persistence.wal import Log
 from raftkv.consensus.configuration import Configuration, Member, wrap
 from raftkv.consensus.snapshots import NO_OP
-from raftkv.errors import RaftKVError
-from raftkv.machine.machine import StateMachine
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.machine.modes import become_eventual
 from raftkv.offline.backup import told
 from raftkv.offline.points import Point
 
@@ -49,6 +51,8 @@ class Restored:
     digest: str
     """Of the whole state, as RAFT.STATUS shows it."""
     keys: int
+    """In linearizable databases."""
+    eventual_keys: int = 0
 
 
 def new_cluster_id(wanted: str, random: str, point: Point, members: dict[str, str]) -> str:
@@ -65,7 +69,7 @@ def new_cluster_id(wanted: str, random: str, point: Point, members: dict[str, st
     chosen = wanted or f"c-{random}"
     if len(members) > 1:
         about = f"{point.cluster_id} {point.index} {point.term} {point.machine.digest()[0]} {sorted(members.items())}"
-        chosen += "." + sha256(about.encode()).hexdigest()[:PROOF_DIGITS]
+        chosen += "." + sha256((about + point.eventual_id).encode()).hexdigest()[:PROOF_DIGITS]
     if point.cluster_id in (wanted, chosen):
         raise RaftKVError(
             f"--cluster-id is {point.cluster_id}, the id that the data comes from: old nodes could mix with the new; choose another"
@@ -107,6 +111,14 @@ def restore(
         raise RaftKVError(f"{node_id} is not among the members: {', '.join(members)}")
     machine = point.machine
     machine.begin_anew()
+    views = {} if point.eventual is None else point.eventual.views
+    try:  # a stale snapshot may be from before a database became eventual
+        machine.eventual = become_eventual(machine.keyspace, machine.eventual, views)
+    except CommandError as error:
+        raise RaftKVError(
+            f"at entry {point.index} a database holds linearizable keys that is eventual in the backup; restore a later "
+            "point, or use --no-eventual"
+        ) from error
     digest, _ = machine.digest()
     configuration = Configuration.of(Member(one, address) for one, address in members.items())
     extra = wrap(Configuration(configuration.members, point.index), NO_OP)
@@ -114,17 +126,18 @@ def restore(
         identity = Identity(node_id, point.cluster_id, disk_id, next_cluster_id=cluster_id)
         with DataDirectory.create(path, identity, files) as directory:
             try:
-                _fill(directory, machine, SnapshotMeta(point.index, point.term, extra), files)
+                _fill(directory, point, SnapshotMeta(point.index, point.term, extra), files)
             except (PersistenceError, OSError) as error:
                 raise RaftKVError(
                     f"interrupted: {error}. No node starts on {path} unless it is whole; mend the cause, empty it, and restore again"
                 ) from error
-    return Restored(cluster_id, digest, sum(one.size for one in machine.keyspace.databases))
+    keys = sum(one.size for one in machine.keyspace.databases)
+    return Restored(cluster_id, digest, keys, sum(view.size for view in views.values()))
 
 
-def _fill(directory: DataDirectory, machine: StateMachine, meta: SnapshotMeta, files: Files) -> None:
+def _fill(directory: DataDirectory, point: Point, meta: SnapshotMeta, files: Files) -> None:
     writer = SnapshotStore(directory.snapshot_path, files).begin(meta, SNAPSHOT_LEVEL)
-    for chunk in machine.dump():
+    for chunk in point.machine.dump():
         writer.write(chunk)
     writer.commit()
     with Log.open(directory.log_path, files=files) as log:
@@ -133,4 +146,8 @@ def _fill(directory: DataDirectory, machine: StateMachine, meta: SnapshotMeta, f
         log.set_hard_state(meta.term, None)
     if log.failed is not None:
         raise log.failed
+    if point.eventual is not None:
+        from raftkv.offline.eventual import install
+
+        install(point.eventual, Path(directory.path), files)
     directory.finish_move()

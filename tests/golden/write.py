@@ -30,7 +30,7 @@ import raftkv.eventual.saved
 import raftkv.machine.batch
 import raftkv.store.dump
 from persistence import apply_progress
-from persistence.backup import Backup, Origin, save_backup
+from persistence.backup import Backup, EventualPart, Origin, save_backup
 from persistence.directory import DataDirectory
 from persistence.entries import Archived, EntriesWriter, read_entries
 from persistence.files import OsFiles
@@ -74,6 +74,7 @@ from raftkv.machine.summary import StateSummary
 from raftkv.machine.users import Roster, change_group
 from raftkv.machine.waiting import asking
 from raftkv.offline.entries import explain, members
+from raftkv.offline.eventual import loaded
 from raftkv.offline.snapshot import as_json
 from raftkv.offline.state import load_snapshot
 from raftkv.protocol.encoder import encode_command, encode_commands
@@ -204,12 +205,20 @@ def _set_aside_in_part(directory: DataDirectory) -> None:
         directory.set_aside("disk2", b"")
 
 
-def write_backup(path: Path) -> None:
+def write_backup(path: Path, *, eventual: bool = False) -> None:
     part = path.with_suffix(".snap")
     write_snapshot(part)
     data = part.read_bytes()
     part.unlink()
     fields: dict[str, Any] = {"cluster_id": "c", "node_id": "n1", "index": 10, "term": 4, "snapshot_bytes": len(data)}
+    if eventual:
+        store = SnapshotStore(str(part))
+        writer = store.begin(SnapshotMeta(0, 0, b""))
+        writer.write(bytes.fromhex((HERE / "eventual-2").read_text(encoding="ascii").split()[1]))
+        info = writer.commit()
+        data += store.raw(info, 0, info.size_bytes)
+        shutil.rmtree(part)
+        fields["eventual"] = EventualPart("1", 6, info.size_bytes, "n3")
     origin = Origin(**fields, taken_ms=STAMP_MS, program="raftkv 0.1.0")
     save_backup(FILES, str(path.parent), str(path), origin, lambda at, size: data[at : at + size], StateSummary())
 
@@ -332,10 +341,15 @@ def read_backup(path: Path) -> Any:
         for piece in backup:
             summary.feed(piece)
         origin = backup.info.origin
-        return {
+        found: dict[str, Any] = {
             "origin": [origin.cluster_id, origin.node_id, origin.index, origin.term],
             "summary": list(summary.finish()),
         }
+        if origin.eventual is not None:
+            view = loaded(backup.eventual_content(), STAMP_MS).views[1]
+            keys = [[key.decode(), view.expire_at(key), repr(_plain(view.get(key)))] for key in sorted(view.keys())]
+            found["eventual"] = [origin.eventual.databases, origin.eventual.keys, origin.eventual.missing, keys]
+        return found
 
 
 def read_archived(path: Path) -> Any:
@@ -433,7 +447,8 @@ def current() -> Iterator[tuple[str, Any]]:
     for kind in kinds:
         yield f"identity-{kind}", lambda path, one=kind: write_identity(path, one)
     yield f"users-{files.VERSION}", lambda path: files.write_copy(path, Roster(7, {"ada": ADA}))
-    yield f"backup-{persistence.backup.FORMAT_VERSION}", write_backup
+    yield "backup-1", write_backup
+    yield f"backup-{persistence.backup.FORMAT_VERSION}", lambda path: write_backup(path, eventual=True)
     yield f"entries-{persistence.entries.FORMAT_VERSION}", write_entries
     for version in range(1, raftkv.machine.batch.VERSION + 1):
         yield f"batch-{version}", lambda path, one=version: write_batch(path, one)

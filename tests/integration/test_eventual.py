@@ -350,7 +350,6 @@ def test_counters_of_bolt(shared):
 
 
 def test_what_redis_cli_saves_can_be_imported_again(shared, tmp_path):
-    """The backup of eventual databases; `raftkv backup` says that it has none of them."""
     one, two, _ = clients(shared)
     one.set("text", "a", ex=1000)
     one.rpush("list", "a", "b")
@@ -361,7 +360,7 @@ def test_what_redis_cli_saves_can_be_imported_again(shared, tmp_path):
     node = ["-p", str(shared.ports[0])]
     subprocess.run(["redis-cli", *node, "--rdb", str(tmp_path / "all.rdb")], check=True, capture_output=True)
     told = subprocess.run(
-        [sys.executable, "-m", "raftkv", "backup", *node, "-o", str(tmp_path / "b")],
+        [sys.executable, "-m", "raftkv", "backup", *node, "--no-eventual", "-o", str(tmp_path / "b")],
         check=True,
         capture_output=True,
         text=True,

@@ -157,8 +157,8 @@ def test_a_version_that_is_not_known_is_refused_by_number(raw):
     from crc32c import crc32c
 
     data = bytearray(made(raw)[1])
-    data[12:16] = (2).to_bytes(4, "little")
+    data[12:16] = (3).to_bytes(4, "little")
     length = int.from_bytes(data[16:20], "little")
     data[8:12] = crc32c(bytes(data[12 : 20 + length])).to_bytes(4, "little")
-    with pytest.raises(CorruptBackupError, match="format version 2 is unknown, this program reads 1"):
+    with pytest.raises(CorruptBackupError, match="format version 3 is unknown, this program reads 1 to 2"):
         Backup(InMemory(data))

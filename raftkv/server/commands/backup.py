@@ -12,10 +12,12 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError, NoLeaderError
 from raftkv.protocol.replies import OK, Reply
+from raftkv.replicator import OpenSnapshot
 from raftkv.server.clients import completed
 from raftkv.server.commands.common import declare_help
 from raftkv.server.context import Node, ServerContext
 from raftkv.server.disk import PIECE_BYTES_MAX
+from raftkv.versions import V4
 
 _SINCE = "raftkv 0.1.0"
 _ATTEMPTS: Final = 3
@@ -25,28 +27,27 @@ declare_help("RAFT.BACKUP", "raft", _SINCE)
 
 
 @command("RAFT.BACKUP BEGIN", arity=-2, flags="admin noscript no_multi", group="raft", since=_SINCE, scope="server",
-         syntax="[STALE]",
+         syntax="[STALE] [EVENTUAL]",
          summary="Hold a snapshot of this node for reading; it covers all that was acknowledged before, or is the newest there is "
-         "with STALE (which needs no leader). Answers its id, what it covers and its size.",
-         complexity="O(N) with N the number of keys; O(1) with STALE")  # fmt: skip
+         "with STALE (which needs no leader). Answers its id, what it covers and its size. With EVENTUAL, a new snapshot of "
+         "eventual databases follows it.",
+         complexity="O(N) with N the number of keys; O(1) with STALE alone")  # fmt: skip
 async def backup_begin(context: ServerContext, argv: Argv) -> Reply:
-    if len(argv) > 3 or (len(argv) == 3 and argv[2].upper() != b"STALE"):
+    options = {word.upper() for word in argv[2:]}
+    if len(options) < len(argv) - 2 or options - {b"STALE", b"EVENTUAL"}:
         raise CommandError("syntax error")
-    node = context.node
-    if len(argv) == 2:
+    node, stale = context.node, b"STALE" in options
+    if not stale:
         await _snapshot_of_now(node)
+    found = await _open_snapshot(node, stale=stale)
     try:
-        found = node.replicator.open_snapshot()
-        if found is None and len(argv) == 2:  # what covers it was removed by hand
-            await completed(node.replicator.take_snapshot)
-            found = node.replicator.open_snapshot()
-    except OSError as error:
-        raise CommandError(f"the snapshot cannot be opened: {error.strerror or error}; ask another node") from error
-    if found is None:
-        raise CommandError("this node has no snapshot yet; ask without STALE, or write one with RAFT.SNAPSHOT")
+        eventual, about = await _eventual_part(node) if b"EVENTUAL" in options else (None, {})
+    except BaseException:
+        found.file.close()
+        raise
     status = node.replicator.status()
-    return {
-        b"id": node.backups.hold(found),
+    reply: dict[bytes, Reply] = {
+        b"id": node.backups.hold(found, eventual),
         b"index": found.index,
         b"term": found.term,
         b"size": found.size_bytes,
@@ -54,8 +55,43 @@ async def backup_begin(context: ServerContext, argv: Argv) -> Reply:
         b"node": status.node_id.encode(),
         b"program": f"raftkv {__version__}".encode(),
         b"piece": PIECE_BYTES_MAX,
-        b"left_out": ",".join(map(str, node.machine.eventual)).encode(),
+        b"left_out": b"" if eventual else ",".join(map(str, node.machine.eventual)).encode(),
     }
+    return {**reply, **about}
+
+
+async def _eventual_part(node: Node) -> tuple[OpenSnapshot | None, dict[bytes, Reply]]:
+    """A snapshot of eventual databases and the reply's fields about it.
+
+    There is none below cluster version 4, where a backup must stay readable by the former release.
+    """
+    if node.eventual is None or not node.eventual.store.views or node.machine.cluster_version < V4:
+        return None, {}
+    from raftkv.server.eventual.backup import catch_up, write_snapshot
+
+    store = node.eventual.store
+    missing = await catch_up(node.eventual.exchange, node.calls)
+    async with node.backups.writing:
+        about: dict[bytes, Reply] = {
+            b"eventual_databases": ",".join(map(str, sorted(store.views))).encode(),
+            b"eventual_keys": sum(view.size for view in store.views.values()),
+            b"eventual_missing": ",".join(missing).encode(),
+        }
+        snapshot = await write_snapshot(store, node.settings.data_dir, node.settings.snapshot_level)
+    return snapshot, about | {b"eventual_size": snapshot.size_bytes}
+
+
+async def _open_snapshot(node: Node, *, stale: bool) -> OpenSnapshot:
+    try:
+        found = node.replicator.open_snapshot()
+        if found is None and not stale:  # what covers it was removed by hand
+            await completed(node.replicator.take_snapshot)
+            found = node.replicator.open_snapshot()
+    except OSError as error:
+        raise CommandError(f"the snapshot cannot be opened: {error.strerror or error}; ask another node") from error
+    if found is None:
+        raise CommandError("this node has no snapshot yet; ask without STALE, or write one with RAFT.SNAPSHOT")
+    return found
 
 
 async def _snapshot_of_now(node: Node) -> None:

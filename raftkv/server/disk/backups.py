@@ -28,6 +28,18 @@ class _Held:
     used: float
     readers: int = 0
     ended: bool = False
+    eventual: OpenSnapshot | None = None
+
+    def pread(self, length: int, offset: int) -> bytes:
+        """The snapshot of eventual databases follows the other one."""
+        if self.eventual is not None and offset >= self.snapshot.size_bytes:
+            return self.eventual.file.pread(length, offset - self.snapshot.size_bytes)
+        return self.snapshot.file.pread(length, offset)
+
+    def close(self) -> None:
+        self.snapshot.file.close()
+        if self.eventual is not None:
+            self.eventual.file.close()
 
 
 class Backups:
@@ -37,17 +49,20 @@ class Backups:
         self._monotonic = monotonic
         self._held: dict[int, _Held] = {}
         self._last = 0
+        self.writing = asyncio.Lock()
+        """Held while a snapshot of eventual databases is written."""
 
     def __len__(self) -> int:
         return len(self._held)
 
-    def hold(self, snapshot: OpenSnapshot) -> int:
+    def hold(self, snapshot: OpenSnapshot, eventual: OpenSnapshot | None = None) -> int:
         """Its id. Raises BusyError (and closes it) when too many are held."""
+        held = _Held(snapshot, self._monotonic(), eventual=eventual)
         if len(self._held) >= HELD_MAX:
-            snapshot.file.close()
+            held.close()
             raise BusyError(f"{HELD_MAX} backups are being read from this node; wait until one is done")
         self._last += 1
-        self._held[self._last] = _Held(snapshot, self._monotonic())
+        self._held[self._last] = held
         return self._last
 
     async def read(self, number: int, offset: int, length: int) -> bytes:
@@ -56,7 +71,7 @@ class Backups:
         held.used = self._monotonic()
         held.readers += 1
         try:
-            return await asyncio.to_thread(held.snapshot.file.pread, min(length, PIECE_BYTES_MAX), offset)
+            return await asyncio.to_thread(held.pread, min(length, PIECE_BYTES_MAX), offset)
         except OSError as error:
             raise CommandError(f"the snapshot cannot be read: {error.strerror or error}; ask another node") from error
         finally:
@@ -91,4 +106,4 @@ class Backups:
         if (
             held.ended and not held.readers
         ):  # never under a thread that reads: its descriptor could be another file's by then
-            held.snapshot.file.close()
+            held.close()

@@ -110,6 +110,7 @@ class EventualDatabases:
         self._scheduled = False
         self._telling: asyncio.Handle | None = None
         self._asked_s = 0.0
+        self._was_ready = False
         self._fence = WriteFence(saved.directory, raft, clock.monotonic, log)
         self._forgetting: asyncio.Handle | None = None
         self._wanted = set(settings.eventual)
@@ -260,6 +261,19 @@ class EventualDatabases:
         self._take_turn()
         self.exchange.ask(now)
         self._await_heirs(self.exchange.feed.head, done)
+
+    def why_not_ready(self) -> str:
+        """Why clients of eventual databases should go elsewhere; empty if this node serves them. It needs no leader."""
+        if (refusal := self._fence.refusal()) is not None:
+            return refusal.message
+        if not self.store.views:
+            return "no database is eventual yet: that needs a leader once"
+        if not self._was_ready:  # only after a start: when a partition heals, all nodes would drop out together
+            connected = [name for name, peer in self.exchange.peers.items() if peer.up]
+            if self._fence.undecided or (connected and not any(self.exchange.has_heard(one, 0) for one in connected)):
+                return "this node is fetching the writes that it missed from the other members"
+            self._was_ready = True
+        return ""
 
     def _await_heirs(self, position: int, done: Callable[[], None]) -> None:
         if self.exchange.holding(position) or not self._fence.removal_pending:

@@ -7,6 +7,8 @@ cannot be read from the node's own indexes, because a follower that was away kno
 so every probe runs a read barrier (ReadIndex, Raft thesis 6.4), which succeeds once this node has applied everything
 that was committed when it was asked. A plain probe waits shortly; ``?sync`` waits until it succeeds or time is up.
 
+``/ready/eventual`` asks the same for clients of eventual databases, which need no leader.
+
 It listens before the node recovers its data: until the node is there, ``/health`` says that it is
 starting and ``/ready`` (503) how far that is. The replay of the log, which the node does while it is
 a member already, shows there too.
@@ -43,6 +45,7 @@ ENDPOINTS: Final = {
     "/health": "200 while the process works, 503 with the reason when its replica halted",
     "/ready": "200 when this node is a voter, knows a leader and has caught up; ?sync&timeout_ms=N waits for it; "
     "while it recovers, how far that is",
+    "/ready/eventual": "200 when this node takes reads and writes in eventual databases, with or without a leader",
     "/metrics": "Prometheus text format (docs/metrics.md)",
 }
 
@@ -84,6 +87,7 @@ def make_app(node: Node) -> web.Application:
     app.router.add_get("/", _index)
     app.router.add_get("/health", _health)
     app.router.add_get("/ready", _ready)
+    app.router.add_get("/ready/eventual", _ready_eventual)
     app.router.add_get("/metrics", _metrics)
     return app
 
@@ -105,7 +109,7 @@ def make_starting_app(node_id: str, progress: Progress) -> web.Application:
         return _json({"error": "the node is recovering; /ready says how far it is"}, 503)
 
     app = web.Application(middlewares=[_guard], client_max_size=REQUEST_BYTES_MAX)
-    for path, handler in {"/health": health, "/ready": ready, "/metrics": metrics}.items():
+    for path, handler in {"/health": health, "/ready": ready, "/ready/eventual": ready, "/metrics": metrics}.items():
         app.router.add_get(path, handler)
     return app
 
@@ -176,6 +180,13 @@ async def _ready(request: web.Request) -> web.StreamResponse:
         "applied_index": status.applied_index,
     }
     return _json(body, 503 if reason else 200)
+
+
+async def _ready_eventual(request: web.Request) -> web.StreamResponse:
+    node = request.app[_NODE]
+    reason = "no database is eventual" if node.eventual is None else node.eventual.why_not_ready()
+    body: dict[str, Any] = {"status": "not ready" if reason else "ready", "node": node.settings.node_id}
+    return _json(body | ({"reason": reason} if reason else {}) | _alarms(node), 503 if reason else 200)
 
 
 def _sync_timeout_s(request: web.Request) -> float:

@@ -1,0 +1,97 @@
+"""The snapshot of eventual databases that goes into a backup."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from persistence.snapshots import SnapshotMeta, SnapshotStore
+from raftkv import forked
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.eventual.exchange import Exchange
+from raftkv.eventual.saved import dump
+from raftkv.eventual.store import Store
+from raftkv.replicator import OpenSnapshot
+from raftkv.server.clients import completed
+from raftkv.server.writes import PeerCalls
+
+DIRECTORY: Final = "eventual-backup"
+"""In the data directory, while the snapshot is written."""
+CATCH_UP_S: Final = 30.0
+POLL_S: Final = 0.02
+META: Final = SnapshotMeta(0, 0, b"")
+REMEDY: Final = "see the node's log; ask another node, or back up with --no-eventual"
+
+
+async def catch_up(exchange: Exchange, calls: PeerCalls) -> list[str]:
+    """Wait until this node has every write that the other members had at this call. Returns those it may lack writes of.
+
+    A member marks a message with its clock only when it has sent all that it has. Links are ordered, so a mark that
+    arrives after the answer to a request was made after that request. No two nodes' clocks are compared.
+    """
+
+    async def received(name: str) -> bool:
+        try:
+            async with asyncio.timeout(CATCH_UP_S):
+                await completed(partial(calls.ask, name, "sync", 0))
+                mark = exchange.peers[name].clock_ms if name in exchange.peers else 0
+                while not exchange.has_heard(name, mark):
+                    if name not in exchange.peers or not exchange.peers[name].up:
+                        return False
+                    await asyncio.sleep(POLL_S)
+        except (RaftKVError, TimeoutError):
+            return False
+        return True
+
+    names = list(exchange.peers)
+    outcomes = await asyncio.gather(*map(received, names))
+    return [name for name, complete in zip(names, outcomes, strict=True) if not complete]
+
+
+async def write_snapshot(store: Store, data_dir: Path, level: int) -> OpenSnapshot:
+    """Have a child process write the store as it is now. The file has no name: closing it frees its space.
+
+    One call at a time. Raises CommandError.
+    """
+    if store.withheld:
+        raise CommandError(f"a key of an eventual database is quarantined here; {REMEDY}")
+    place = data_dir / DIRECTORY
+    try:
+        snapshots = SnapshotStore(str(place))
+
+        def write() -> None:
+            writer = snapshots.begin(META, level)
+            for chunk in dump(store):
+                writer.write(chunk)
+            writer.commit()
+
+        status = await _run_forked(write)
+        if error := forked.failure(status):
+            raise error
+        info = None if status else snapshots.adopt(META)
+        if info is None:
+            raise CommandError(f"the snapshot of eventual databases failed with status {status}; {REMEDY}")
+        return OpenSnapshot(META.index, META.term, info.size_bytes, snapshots.open(info))
+    except OSError as error:
+        raise CommandError(f"the snapshot of eventual databases failed: {error.strerror or error}; {REMEDY}") from error
+    finally:
+        shutil.rmtree(place, ignore_errors=True)
+
+
+async def _run_forked(work: Callable[[], None]) -> int:
+    """The child's exit status. Cancelling kills it."""
+    child = forked.start("snapshot of eventual databases for a backup", work)
+    try:
+        while (status := forked.ended(child)) is None:  # noqa: ASYNC110 -- the end of a child raises no event
+            await asyncio.sleep(POLL_S)
+    except asyncio.CancelledError:
+        os.kill(child, signal.SIGKILL)
+        asyncio.get_running_loop().run_in_executor(None, os.waitpid, child, 0)
+        raise
+    return status
