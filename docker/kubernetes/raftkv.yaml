@@ -1,5 +1,5 @@
 # For kubectl apply: docs/kubernetes.md. Rendered from chart/ by tests/unit/test_kubernetes.py.
-# chart b393a58ea0b651a5
+# chart 695a951ba6a3f83e
 ---
 # Source: raftkv/templates/disruption.yaml
 # Machines are drained one by one: the next when the node is ready again elsewhere.

@@ -234,7 +234,7 @@ def test_metrics_in_both_formats(node):
 def test_the_index_names_every_endpoint(node):
     status, body, _ = get(node, "/")
     assert status == 200
-    assert set(body["endpoints"]) == {"/health", "/ready", "/metrics"}
+    assert set(body["endpoints"]) == {"/health", "/ready", "/ready/eventual", "/metrics"}
     for path in body["endpoints"]:
         node.replicator.answers = [None]
         assert get(node, path)[0] == 200

@@ -76,7 +76,7 @@ spec:
             - {name: RAFTKV_ADVERTISE, value: "$(RAFTKV_NODE_ID).{{ include "raftkv.domain" . }}:7379"}
             - {name: RAFTKV_PEER_ADVERTISE, value: "$(RAFTKV_NODE_ID).{{ include "raftkv.domain" . }}:17379"}
             {{- if .Values.api.enabled }}
-            {{- $service := printf "%s.$(POD_NAMESPACE)" include "raftkv.name" . }}
+            {{- $service := printf "%s.$(POD_NAMESPACE)" (include "raftkv.name" .) }}
             {{- $own := list (include "raftkv.name" .) $service (printf "%s.svc" $service) (printf "%s.svc.cluster.local" $service) }}
             - {name: RAFTKV_API_LISTEN, value: "0.0.0.0:9379"}
             - {name: RAFTKV_API_HOSTS, value: {{ concat $own .Values.api.hosts | join "," | quote }}}
