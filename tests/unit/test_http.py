@@ -235,7 +235,9 @@ def test_the_index_names_every_endpoint(node):
     status, body, _ = get(node, "/")
     assert status == 200
     assert set(body["endpoints"]) == {"/health", "/ready", "/ready/eventual", "/metrics"}
-    for path in body["endpoints"]:
+    status, eventual, _ = get(node, "/ready/eventual")
+    assert (status, eventual["reason"]) == (503, "no database is eventual")
+    for path in body["endpoints"].keys() - {"/ready/eventual"}:
         node.replicator.answers = [None]
         assert get(node, path)[0] == 200
 
