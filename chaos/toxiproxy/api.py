@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Any, Final, TypeAlias, TypeVar
@@ -191,7 +192,7 @@ class Api:
     async def _create_toxic(self, request: web.Request) -> web.Response:
         proxy = self._proxy(request)
         body = await _body(request, ToxicBody)
-        stream = next((one for one in DIRECTIONS if one == body.stream), None)
+        stream = next((one for one in DIRECTIONS if one == body.stream.lower()), None)
         if stream is None:
             raise RefusedError(
                 HTTPStatus.BAD_REQUEST, f"stream was invalid: {body.stream!r}; it is upstream or downstream"
@@ -240,7 +241,27 @@ def _valid(made: Callable[[], T]) -> T:
 async def _body(request: web.Request, kind: type[T]) -> T:
     """The JSON of a request, whatever its Content-Type says."""
     data = await request.read()
-    return _valid(lambda: msgspec.json.decode(data, type=kind))
+    return _valid(lambda: decode_body(data, kind))
+
+
+def decode_body(text: bytes | str, kind: type[T]) -> T:
+    """Decode JSON as Go's encoding/json does for Shopify's server. Raises ValueError.
+
+    Field names match in any letter case, the last of equal names wins, and null leaves a field at its default.
+    """
+    try:
+        fields = json.loads(text, object_pairs_hook=_fields, parse_constant=_refuse_constant)
+    except RecursionError:
+        raise ValueError("JSON is nested too deeply") from None
+    return msgspec.convert(fields, kind)
+
+
+def _fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    return {name.lower(): value for name, value in pairs if value is not None}
+
+
+def _refuse_constant(name: str) -> None:
+    raise ValueError(f"{name} is not valid JSON")
 
 
 def _proxy(name: str, listen: str, upstream: str, seed: int) -> Proxy:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import signal
 from pathlib import Path
 
-import msgspec
 import uvloop
 from aiohttp import web
 
-from chaos.toxiproxy.api import Api, ProxyBody, RefusedError
+from chaos.toxiproxy.api import Api, ProxyBody, RefusedError, decode_body
 from raftkv.config_values import join_address
 from raftkv.errors import ConfigError
 from raftkv.saved_text import read_text
@@ -31,7 +29,7 @@ def run(host: str, port: int, config: Path | None, seed: int) -> None:
 
 def _read(config: Path) -> list[ProxyBody]:
     try:
-        return msgspec.convert(json.loads(read_text(config)), list[ProxyBody])
+        return decode_body(read_text(config), list[ProxyBody])
     except OSError as error:
         msg = f"cannot read {config}: {error.strerror or error}"
         raise ConfigError(msg) from None

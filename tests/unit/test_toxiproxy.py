@@ -179,6 +179,13 @@ def test_a_wrong_request_is_told_why(proxy, path, body, error, says):
     assert told["status"] == {InvalidToxic: 400, NotFound: 404, ProxyExists: 409}[error]
 
 
+def test_bodies_are_read_as_go_reads_them(proxy):
+    body = {"Type": "latency", "name": None, "STREAM": "UpStream", "Attributes": {"Latency": 7, "jitter": None}}
+    made = APIConsumer.post("/proxies/db/toxics", json=body).json()
+    assert (made["name"], made["stream"]) == ("latency_UpStream", "upstream")
+    assert made["attributes"] == {"latency": 7, "jitter": 0}
+
+
 def test_a_taken_port_is_told_and_browsers_are_refused(proxy):
     answer = APIConsumer.post("/proxies", json={"name": "x", "upstream": "a:1", "listen": proxy.listen})
     assert answer.status_code == 500
