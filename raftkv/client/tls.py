@@ -93,10 +93,8 @@ class Contexts:
         context.check_hostname = verifies and options.ssl_check_hostname
         context.verify_mode = CERT_REQUIRED if verifies else CERT_NONE
         context.verify_flags |= VERIFY_X509_PARTIAL_CHAIN
-        if authorities:
-            trust(context, authorities)
-        if options.ssl_ca_data:
-            trust(context, Pem("ssl_ca_data", options.ssl_ca_data.encode()))
+        inline = Pem("ssl_ca_data", options.ssl_ca_data.encode()) if options.ssl_ca_data else None
+        trust(context, *filter(None, (authorities, inline)))
         if verifies and not (authorities or options.ssl_ca_data):
             context.load_default_certs()
         if chain:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import base64
 import os
 import re
 import ssl
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import groupby
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +19,34 @@ from raftkv.saved_text import encoding_of
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 """All public authorities together take a twentieth of it."""
-_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----\n(?:(?!-----)[ -~]*\n)*-----END \1-----")
+_BLOCK: Final = re.compile(r"-----BEGIN ([^-\n]+)-----((?:[^-]|-(?!----))*+)-----END \1-----")
+_BEGIN: Final = re.compile(r"^-----BEGIN", re.MULTILINE)
+_HEADER: Final = re.compile(r"^[A-Za-z-]+:.*\n", re.MULTILINE)
+"""Such as DEK-Info, in a key with traditional encryption."""
+_TRUSTED: Final = "TRUSTED CERTIFICATE"
+"""A certificate, followed by the purposes for which OpenSSL is to trust or reject it."""
+_CERTIFICATES: Final = frozenset({"CERTIFICATE", "X509 CERTIFICATE", _TRUSTED})
+
+
+@dataclass(frozen=True, slots=True)
+class _Block:
+    label: str
+    content: bytes = field(repr=False)
+    headers: str = ""
+
+    def text(self) -> str:
+        """In the strict form, which every reader accepts."""
+        encoded = base64.b64encode(self.content).decode()
+        lines = "".join(f"{encoded[at : at + 64]}\n" for at in range(0, len(encoded), 64))
+        headers = f"{self.headers}\n" if self.headers else ""
+        return f"-----BEGIN {self.label}-----\n{headers}{lines}-----END {self.label}-----\n"
+
+    def without_trust_settings(self) -> _Block:
+        """The certificate alone: the first DER value of the content."""
+        first = int.from_bytes(self.content[1:2])
+        length_bytes = first & 0x7F if first & 0x80 else 0
+        length = int.from_bytes(self.content[2 : 2 + length_bytes]) if length_bytes else first
+        return _Block("CERTIFICATE", self.content[: 2 + length_bytes + length])
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,26 +69,50 @@ class Pem:
             raise ConfigError(f"{origin} has more than {FILE_BYTES_MAX} bytes: it is no file of certificates or keys")
         return cls(origin, data)
 
-    def blocks(self, label: str) -> str:
-        """Those whose label ends so, without what editors and tools have put around them."""
-        lines = self.data.decode(encoding_of(self.data), "replace").splitlines()
-        text = "\n".join(line.strip() for line in lines)
+    def certificates(self) -> str:
+        """Its certificates as plain CERTIFICATE blocks. To verify others, use :func:`trust`, which keeps more."""
+        blocks = self._blocks("certificate", _CERTIFICATES.__contains__)
+        return "".join(block.without_trust_settings().text() for block in blocks)
+
+    def private_key(self) -> str:
+        """Its key, in whichever format it is."""
+        return "".join(block.text() for block in self._blocks("private key", lambda one: one.endswith("PRIVATE KEY")))
+
+    def _blocks(self, what: str, is_wanted: Callable[[str], bool]) -> list[_Block]:
+        """The blocks with a wanted label, without what editors and tools have put around and into them."""
+        decoded = self.data.decode(encoding_of(self.data), "replace")
+        # Concatenated files have byte order marks in the middle; environment variables and JSON escape line ends.
+        decoded = decoded.replace("\ufeff", "").replace("\\r", "\r").replace("\\n", "\n")
+        text = "\n".join(line for line in map(str.strip, decoded.splitlines()) if not line.startswith("#"))
         found = list(_BLOCK.finditer(text))
-        if len(found) != text.count("-----BEGIN"):
+        if _BEGIN.search(_BLOCK.sub("\n", text)):
             raise ConfigError(f"{self.origin} is cut short or damaged: a BEGIN line has no END")
-        wanted = "".join(f"{one[0]}\n" for one in found if one[1].endswith(label))
+        try:
+            wanted = [_decode(one[1], one[2]) for one in found if is_wanted(one[1])]
+        except ValueError:
+            raise ConfigError(f"{self.origin} holds a damaged {what}: it is not valid Base64") from None
         if not wanted:
             instead = f"but a {found[0][1].lower()}" if found else "in PEM form; openssl converts DER and PKCS #12"
-            raise ConfigError(f"{self.origin} holds no {label.lower()} {instead}")
+            raise ConfigError(f"{self.origin} holds no {what} {instead}")
         return wanted
 
 
-def trust(context: ssl.SSLContext, authorities: Pem) -> None:
-    """Accept what these have signed."""
-    try:
-        context.load_verify_locations(cadata=authorities.blocks("CERTIFICATE"))
-    except ssl.SSLError as error:
-        raise ConfigError(f"{authorities.origin} holds a damaged certificate: {error}") from None
+def _decode(label: str, body: str) -> _Block:
+    content = base64.b64decode("".join(_HEADER.sub("", body).split()), validate=True)
+    return _Block(label, content, "".join(_HEADER.findall(body)))
+
+
+def trust(context: ssl.SSLContext, *authorities: Pem) -> None:
+    """Accept what these have signed, for the purposes that their trust settings allow."""
+    blocks = [(pem, block) for pem in authorities for block in pem._blocks("certificate", _CERTIFICATES.__contains__)]
+    # OpenSSL keeps the first of two equal certificates, and reads trust settings from files only, not from cadata.
+    blocks.sort(key=lambda one: one[1].label != _TRUSTED)
+    for pem, group in groupby(blocks, key=lambda one: one[0]):
+        try:
+            with _nameless("".join(block.text() for _, block in group)) as path:
+                context.load_verify_locations(cafile=path)
+        except ssl.SSLError as error:
+            raise ConfigError(f"{pem.origin} holds a damaged certificate: {error}") from None
 
 
 def present(context: ssl.SSLContext, chain: Pem, key: Pem, password: str | None = None) -> None:
@@ -71,7 +124,7 @@ def present(context: ssl.SSLContext, chain: Pem, key: Pem, password: str | None 
         return password
 
     try:
-        with _nameless(chain.blocks("CERTIFICATE")) as chain_path, _nameless(key.blocks("PRIVATE KEY")) as key_path:
+        with _nameless(chain.certificates()) as chain_path, _nameless(key.private_key()) as key_path:
             context.load_cert_chain(chain_path, key_path, asked)
     except OSError as error:
         if getattr(error, "reason", "") in {"KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"}:

@@ -17,6 +17,7 @@ _REMEDIES: Final = {
     9: "check the clocks of both machines",
     10: "renew it, or check this machine's clock",
     26: "servers need the extended key usage serverAuth, clients clientAuth, members both",
+    28: "the trust settings of its authority (a TRUSTED CERTIFICATE in the CA file) do not allow this purpose",
     **dict.fromkeys((62, 64), "connect by a name that it has, or issue one with this name"),
 }
 """By OpenSSL's X509_V_ERR numbers."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from unittest.mock import Mock
 
 import pytest
@@ -77,6 +78,38 @@ def test_files_are_read_as_editors_save_them(authority, encoding):
 def test_a_certificate_that_could_not_work_is_refused(authority, issued, said):
     with pytest.raises(ConfigError, match=said):
         loaded(**node_files(authority, **issued))
+
+
+def with_trust_settings(text, settings=""):
+    """As openssl x509 -trustout writes it; the settings are DER, in hex."""
+    content = ssl.PEM_cert_to_DER_cert(text) + bytes.fromhex(settings)
+    return ssl.DER_cert_to_PEM_cert(content).replace("CERTIFICATE", "TRUSTED CERTIFICATE")
+
+
+@pytest.mark.parametrize(
+    "rewrite",
+    [
+        lambda text: with_trust_settings(text, "3016301406082b0601050507030106082b06010505070302"),
+        lambda text: text.replace("CERTIFICATE", "X509 CERTIFICATE"),
+        lambda text: "# -----BEGIN CERTIFICATE-----\nsubject=x\n\ufeff" + text.replace("\n", "\r\r\n"),
+        lambda text: text.replace("\n", " "),
+        lambda text: text.replace("\n", "\\n"),
+    ],
+)
+def test_certificates_are_read_in_other_pem_forms(authority, rewrite):
+    files = node_files(authority)
+    before = loaded(**files).expiry
+    for path in (files["tls_cert_file"], authority.file):
+        path.write_text(rewrite(path.read_text()))
+    assert loaded(**files).expiry == before
+    assert len(Contexts(TlsOptions(ssl=True, ssl_ca_certs=authority.file)).current().get_ca_certs()) == 1
+
+
+def test_a_rejected_purpose_stays_rejected_beside_a_plain_copy(authority):
+    files, text = node_files(authority), authority.file.read_text()
+    authority.file.write_text(text + with_trust_settings(text, "300ca00a06082b06010505070301"))  # serverAuth
+    with pytest.raises(ConfigError, match="trust settings"):
+        loaded(**files)
 
 
 def test_the_wrong_file_is_named(authority, tmp_path):

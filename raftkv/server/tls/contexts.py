@@ -85,7 +85,7 @@ def _expiry(name: str, pem: Pem) -> datetime:
     from cryptography import x509
 
     try:
-        found = x509.load_pem_x509_certificates(pem.blocks("CERTIFICATE").encode())
+        found = x509.load_pem_x509_certificates(pem.certificates().encode())
     except (ValueError, x509.InvalidVersion) as error:
         raise ConfigError(f"{pem.origin} holds a damaged certificate: {error}") from None
     now = datetime.now(UTC)
