@@ -36,7 +36,7 @@ def import_file(
         typer.Argument(
             metavar="FILE|URL",
             help="An RDB file; an append-only file; Redis 7's directory of append-only files, or the manifest in it; - for standard input; "
-            "a running Redis: redis://USER:PASSWORD@HOST:PORT, or rediss:// for TLS.",
+            "a running Redis: redis://USER:PASSWORD@HOST:PORT, or rediss:// for TLS. Any node of a Redis Cluster stands for all of it.",
         ),
     ],
     skip_unsupported: Annotated[
@@ -60,8 +60,8 @@ def import_file(
     The file is checked to its end before anything is sent. Exit code 1 when something could not be imported.
     """
     from raftkv.cli import importer
+    from raftkv.cli.moving.copies import copies_of
     from raftkv.cli.moving.follow import Follower
-    from raftkv.cli.moving.link import copy_of
     from raftkv.cli.moving.remote import Remote
     from raftkv.offline.importing import parse_databases
 
@@ -79,9 +79,9 @@ def import_file(
                 sender.reach()  # before Redis is put to the trouble of a copy
                 if follow:
                     sys.exit(Follower(remote, sender, chosen, skip_unsupported=skip_unsupported, as_json=as_json).run())
-        with nullcontext(file) if remote is None else copy_of(remote) as path:
+        with nullcontext(file) if remote is None else copies_of(remote) as source:
             report = importer.run(
-                path, to, user=user, password=password, skip_unsupported=skip_unsupported, databases=chosen
+                source, to, user=user, password=password, skip_unsupported=skip_unsupported, databases=chosen
             )
     except (RaftKVError, OSError, ValueError) as error:
         print(f"raftkv import: {error.message if isinstance(error, RaftKVError) else error}", file=sys.stderr)

@@ -7,11 +7,14 @@ append-only file is run here first, and the keys that result are sent.
 
 from __future__ import annotations
 
+import shutil
 import sys
+import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Self
@@ -21,7 +24,7 @@ from raftkv.client import RaftKV
 from raftkv.clock import SystemClock
 from raftkv.errors import RaftKVError
 from raftkv.offline.aof import Replay, Truncated
-from raftkv.offline.importing import Event, Import
+from raftkv.offline.importing import Event, Import, ShardFile
 from raftkv.offline.loading import Loaded
 from raftkv.store.rdb_reader import Library, Skipped
 from raftkv.store.rebuild import Piece, commands
@@ -58,11 +61,24 @@ class Counts:
     truncated: list[str] = field(default_factory=list)
     _passes: bool = False
     """The key whose pieces come had expired when the first of them came."""
+    _library_texts: set[bytes] = field(default_factory=set)
+    """Every master of a Redis Cluster has its own copy of a library."""
+
+    @classmethod
+    def skipped_in(cls, parts: Iterable[Counts]) -> Counts:
+        """What was skipped in any of ``parts``."""
+        total = cls()
+        for part in parts:
+            total.skipped += part.skipped
+            for kind, names in part.names.items():
+                total.names[kind] = [*total.names.get(kind, []), *names][:NAMES_SHOWN]
+        return total
 
     def take(self, event: Piece | Library | Skipped | Truncated, now_ms: int) -> bool:
         """Whether it is something to be sent."""
         if isinstance(event, Library):
-            self.libraries += 1
+            self._library_texts.add(event.text)
+            self.libraries = len(self._library_texts)
             return True
         if isinstance(event, Piece):
             if event.first:  # for all of it: the expiry goes with the last piece, and would be missed on what was sent
@@ -169,22 +185,45 @@ class Sender:
 
 
 def run(
-    file: str, to: str, *, user: str, password: str, skip_unsupported: bool, databases: Mapping[int, int] | None = None
+    file: str | Sequence[ShardFile],
+    to: str,
+    *,
+    user: str,
+    password: str,
+    skip_unsupported: bool,
+    databases: Mapping[int, int] | None = None,
 ) -> dict[str, Any]:
-    """Import ``file`` (- is standard input) into the cluster of the node ``to``; what was done.
+    """Import ``file`` (- is standard input), or the copies of a running Redis, into the cluster of the node ``to``.
 
-    Raises RaftKVError (nothing was sent, or it says what is in the cluster and what to do), OSError, ValueError.
+    Returns the report. Raises RaftKVError (nothing was sent, or it says what is in the cluster and what to do), OSError,
+    ValueError.
     """
     counts, began = Counts(), time.monotonic()
-    if file == "-":
-        source = Import(stream=sys.stdin.buffer, skip_unsupported=skip_unsupported, databases=databases)
-    else:
-        source = Import.of(Path(file), skip_unsupported=skip_unsupported, databases=databases)
+    with ExitStack() as stack:
+        if not isinstance(file, str):
+            source = Import.of_shards(file, skip_unsupported=skip_unsupported, databases=databases)
+        else:
+            path = _spool_standard_input(stack) if file == "-" else Path(file)
+            source = Import.of(path, skip_unsupported=skip_unsupported, databases=databases)
+            source.name = "standard input" if file == "-" else ""
         for _ in _shown(source, "checking"):
             pass
-    with Sender(to, user, password) as sender:
-        _send(source, sender, counts)
+        with Sender(to, user, password) as sender:
+            _send(source, sender, counts)
     return _report(source, counts, sender.sent, time.monotonic() - began)
+
+
+def _spool_standard_input(stack: ExitStack) -> Path:
+    """A temporary copy, which can be checked to its end before anything is sent."""
+    path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-import-"))) / "input"
+    try:
+        with path.open("wb") as file:
+            shutil.copyfileobj(sys.stdin.buffer, file)
+    except OSError as error:
+        raise RaftKVError(
+            f"cannot copy standard input to {path}: {error.strerror}; set TMPDIR, or name a file"
+        ) from None
+    return path
 
 
 def _send(source: Import, sender: Sender, counts: Counts) -> None:

@@ -133,6 +133,17 @@ def _zstore(argv: Argv, database: Database) -> _Said:
         yield from commands(piece)
 
 
+# ------------------------------------------------------------------ documents
+def _json_set(argv: Argv, _: Database) -> _Said:
+    """With FPHA, RedisJSON 8 rounds the numbers in arrays to a floating-point type."""
+    options = [word.upper() for word in argv[4:]]
+    if b"FPHA" in options:
+        at = 4 + options.index(b"FPHA")
+        yield Skipped("rounding of JSON arrays (FPHA)", shown(argv[1]))
+        argv = argv[:at] + argv[at + 2 :]
+    yield argv
+
+
 # ------------------------------------------------------------------ payloads
 def _restore(argv: Argv, _: Database) -> _Said:
     key, life, payload = argv[1:4]
@@ -169,6 +180,7 @@ _TRANSLATIONS: Final[dict[bytes, Callable[[Argv, Database], _Said]]] = {
     b"HPERSIST": _hpersist,
     b"ZUNIONSTORE": _zstore,
     b"ZINTERSTORE": _zstore,
+    b"JSON.SET": _json_set,
     b"RESTORE": _restore,
     b"RESTORE-ASKING": _restore,
     b"FUNCTION": _function,

@@ -6,7 +6,7 @@ or its manifest; standard input with the first two.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,6 +26,7 @@ from raftkv.store.rdb_reader import (
     Source,
 )
 from raftkv.store.rebuild import Piece
+from raftkv.store.slots import key_slot
 
 Event: TypeAlias = Piece | Replay | Skipped | Truncated | Library
 _Event = TypeVar("_Event", bound=Event)
@@ -48,6 +49,15 @@ def parse_databases(chosen: Iterable[str]) -> dict[int, int] | None:
     return databases or None
 
 
+@dataclass(frozen=True, slots=True)
+class ShardFile:
+    """An RDB file that was fetched from a running server."""
+
+    path: Path
+    owns: Callable[[int], bool] | None = None
+    """For a master of a Redis Cluster: whether a slot is its own. Keys of other slots are leftovers of a migration."""
+
+
 @dataclass(slots=True)
 class Import:
     """Iterate for the events. Raises ImportedFileError; a file can be read again, a stream cannot."""
@@ -66,6 +76,10 @@ class Import:
     replays: bool = False
     """There are commands in it, which are to be run before anything of it counts (:mod:`raftkv.offline.loading`). Of a
     file that was read once it is known from the beginning, of a stream from the first event on."""
+    owned_slots: Mapping[Path, Callable[[int], bool] | None] = field(default_factory=dict)
+    """See :attr:`ShardFile.owns`."""
+    name: str = ""
+    """What messages call a temporary file."""
 
     @classmethod
     def of(cls, path: Path, *, skip_unsupported: bool = False, databases: Mapping[int, int] | None = None) -> Import:
@@ -80,6 +94,20 @@ class Import:
             raise ImportedFileError(f"cannot read {error.filename or path}: {error.strerror or error}") from error
         return cls(paths, skip_unsupported=skip_unsupported, databases=databases, total_bytes=total)
 
+    @classmethod
+    def of_shards(
+        cls, files: Sequence[ShardFile], *, skip_unsupported: bool, databases: Mapping[int, int] | None
+    ) -> Import:
+        """The copies of a running Redis, one after the other."""
+        return cls(
+            tuple(file.path for file in files),
+            skip_unsupported=skip_unsupported,
+            databases=databases,
+            total_bytes=sum(file.path.stat().st_size for file in files),
+            owned_slots={file.path: file.owns for file in files},
+            name="the copy of Redis",
+        )
+
     def __iter__(self) -> Iterator[Event]:
         self.read_bytes = 0
         if self.stream is not None:
@@ -91,7 +119,10 @@ class Import:
                     file = opened.enter_context(path.open("rb", buffering=0))
                 except OSError as error:
                     raise ImportedFileError(f"cannot read {path}: {error.strerror or error}") from error
-                yield from self._file(Source(file, str(path)), last=number == len(self.paths))
+                owns = self.owned_slots.get(path)
+                for event in self._file(Source(file, self.name or str(path)), last=number == len(self.paths)):
+                    if owns is None or not isinstance(event, Piece) or owns(key_slot(event.key)):
+                        yield event
 
     def _file(self, source: Source, *, last: bool) -> Iterator[Event]:
         before = self.read_bytes

@@ -12,7 +12,7 @@ The second form may be repeated, and does not depend on what the cluster holds: 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, TypeAlias
@@ -56,12 +56,16 @@ class Mirror:
     """``databases``: which ones of Redis are wanted, and where they go, no two to the same; None: all."""
 
     def __init__(self, databases: Mapping[int, int] | None, now_ms: int) -> None:
-        self._loaded = Loaded(now_ms)
-        self._keyspace = self._loaded.keyspace
         self._wants_all = databases is None
         self._targets = databases or {number: number for number in range(DATABASES)}
         self._sources = {target: source for source, target in self._targets.items()}
         self._changed: set[Place] = set()
+        self.clear(now_ms)
+
+    def clear(self, now_ms: int) -> None:
+        """Forget everything, before a new copy is loaded."""
+        self._loaded = Loaded(now_ms)
+        self._keyspace = self._loaded.keyspace
         for source, target in self._targets.items():
             self._database(source).watched = partial(self._note, target)
 
@@ -185,3 +189,52 @@ class Mirror:
             at_ms = None if at_ms is None else max(1, at_ms)
             for piece in cut(Piece(target, key, type_name(value), elements_of(value), at_ms)):
                 yield from ((target, words) for words in commands(piece))
+
+
+class MirrorUnion:
+    """The mirrors of all masters of a source, as one data set.
+
+    A slot migration appears as a write in one master's stream and a deletion in another's, in either order, so for a
+    while a key may be in two mirrors or in none. The first mirror that has a key or library decides its value.
+    """
+
+    def __init__(self, mirrors: Sequence[Mirror] = ()) -> None:
+        self.mirrors = mirrors
+        self.duplicates: set[Place] = set()
+        """Keys that are in several mirrors."""
+        if len(mirrors) > 1:
+            seen: set[Place] = set()
+            for place in (place for mirror in mirrors for place in mirror if place[0] != LIBRARIES):
+                (self.duplicates if place in seen else seen).add(place)
+
+    def reconcile(self, source: Mirror, batch: Batch) -> None:
+        """Adapt a batch that was made by ``source`` to what the other mirrors hold."""
+        others = [mirror for mirror in self.mirrors if mirror is not source]
+        shared = {place for mirror in others for place in batch.changed if place in mirror}
+        if shared or self.duplicates:  # a command might find another master's value in the cluster
+            batch.steps, batch.whole = [], batch.changed
+            self.duplicates -= batch.changed
+            self.duplicates.update(
+                place for place in shared if place[0] != LIBRARIES and sum(place in one for one in self.mirrors) > 1
+            )
+
+    def __contains__(self, place: Place) -> bool:
+        return any(place in mirror for mirror in self.mirrors)
+
+    @property
+    def size(self) -> int:
+        """Keys that are wanted."""
+        return sum(mirror.size for mirror in self.mirrors)
+
+    def whole(self, places: Iterable[Place]) -> Iterator[Step]:
+        """As :meth:`Mirror.whole`."""
+        rest = set(places)
+        shares = []
+        for mirror in self.mirrors[:-1]:
+            shares.append({place for place in rest if place in mirror})
+            rest -= shares[-1]
+        shares.append(rest)
+        later = sorted(name for share in shares[1:] for target, name in share if target == LIBRARIES)
+        yield from ((LIBRARIES, [b"FUNCTION", b"DELETE", name]) for name in later)  # before any is loaded
+        for mirror, share in zip(self.mirrors, shares, strict=True):
+            yield from mirror.whole(share)

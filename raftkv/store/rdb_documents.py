@@ -13,7 +13,13 @@ STRING_FIELD: Final = 5
 _NAME: Final = 0x45E25238DF912C00
 """ReJSON-RL, in six bits a letter; the lowest ten are for the version of the form."""
 READABLE: Final = (_NAME | 2, _NAME | 3)
-"""Of RedisJSON 2 and later."""
+"""The encodings that hold JSON text, which RedisJSON 2 introduced."""
+ENCODING_MASK: Final = 0x3FF
+
+
+def is_redisjson(module: int) -> bool:
+    """Whether a module's number is that of RedisJSON, in any encoding."""
+    return module & ~ENCODING_MASK == _NAME
 
 
 def parts(value: Document, length: Callable[[int], bytes]) -> list[bytes]:

@@ -54,6 +54,11 @@ _PACKED: Final[dict[int, tuple[str, Unpack]]] = {
     _SET_LISTPACK: ("set", listpack),
 }
 _PLAIN_NODE: Final = 1
+_OLD_FUNCTION: Final = "This library is in the format of Redis 7.0's release candidates: give its source a #!lua line and use FUNCTION LOAD"
+_OTHER_JSON: Final = (
+    "raftkv reads RedisJSON documents in encodings 2 and 3 only (RedisJSON 1 writes 0, RedisJSON 8 writes 4 or later): "
+    "copy these keys with JSON.GET and JSON.SET"
+)
 _CRC64: Final = anycrc.Model("CRC64-REDIS")
 
 
@@ -78,12 +83,14 @@ class Skipped:
     kind: str
     """module, module data, function, a command's name, empty list ..."""
     name: str
+    advice: str = field(default="", compare=False)
+    """A further sentence for the error."""
 
     def refused(self, where: str) -> UnsupportedError:
         """The error for those who did not ask for that."""
         return UnsupportedError(
             f"{where} holds what raftkv does not have: {self.kind} ({self.name}); "
-            "--skip-unsupported leaves such things out, and names them"
+            f"--skip-unsupported leaves such things out, and names them{self.advice and '. '}{self.advice}"
         )
 
 
@@ -328,13 +335,13 @@ class RdbReader:
             self.string()
             if self.length():
                 self.string()
-            yield self._unsupported("function", name[:60].decode(errors="replace"))
+            yield self._unsupported("function", name[:60].decode(errors="replace"), _OLD_FUNCTION)
             self.string()
         elif code == _FUNCTION2:
             yield Library(self.string())
 
-    def _unsupported(self, kind: str, name: str) -> Skipped:
-        skipped = Skipped(kind, name)
+    def _unsupported(self, kind: str, name: str, advice: str = "") -> Skipped:
+        skipped = Skipped(kind, name, advice)
         if not self.skip_unsupported:
             raise skipped.refused(f"{self.source.name} at offset {self.source.at}")
         return skipped
@@ -365,8 +372,13 @@ class RdbReader:
         if annotated:
             self.lacks("key metadata of a module")
         if code == _MODULE2 and not self._is_document():
-            yield self._unsupported("module", f"{name}, of {_module_name(self.length())}")
+            yield self._module_value(self.length())
             self._module_fields()
+        elif code == _MODULE1:
+            raise self.source.wrong(
+                f"key {name} belongs to the module {_module_name(self.length())} and is in the format of Redis 4.0's "
+                "release candidates, which cannot be skipped; delete the key in Redis and save again"
+            )
         elif code == _STRING:
             yield Piece(self._database, key, "string", [self.string()], expire_at_ms)
         elif code in _PACKED or code in _ELEMENTS:
@@ -379,6 +391,12 @@ class RdbReader:
             raise self.source.wrong(f"key {name} is of unknown type {code}")
         while self._left_out:
             yield self._left_out.popitem()[1]
+
+    def _module_value(self, module: int) -> Skipped:
+        name = f"{self._name}, of {_module_name(module)}"
+        if not rdb_documents.is_redisjson(module):
+            return self._unsupported("module", name)
+        return self._unsupported("module", f"{name} in encoding {module & rdb_documents.ENCODING_MASK}", _OTHER_JSON)
 
     def _in_pieces(self, whole: Piece, elements: Iterator[Any]) -> Iterator[Piece | Skipped]:
         """One ahead, so that the last piece can say that it is."""

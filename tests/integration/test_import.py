@@ -76,10 +76,9 @@ def test_of_a_damaged_file_nothing_is_sent(shared_cluster, saved):
     assert b"the checksum does not match" in done.stderr
     client = redis.Redis(port=shared_cluster.ports[0])
     assert client.execute_command("INFO", "keyspace") == {}
-    # A stream cannot be read twice: it is said what is there, and what to do.
     done = run(shared_cluster, "-", stdin=bytes(content))
-    assert done.returncode == 1
-    assert b"run the same command again: keys are replaced, not doubled" in done.stderr
+    assert (done.returncode, b"standard input at offset" in done.stderr) == (1, True)
+    assert client.execute_command("INFO", "keyspace") == {}
     client.close()
 
 
@@ -92,3 +91,12 @@ def test_commands_from_standard_input_are_run_before_anything_is_sent(shared_clu
     assert b"1 of them answered an error, which Redis passes over, too" in done.stdout
     assert (client.get("n"), client.lrange("l", 0, -1)) == (b"8", [b"a"])
     client.close()
+
+
+def test_an_unknown_json_encoding_is_named_before_anything_is_sent(shared_cluster):
+    strings = b"".join(b"\x00\x04%04d\x01v" % number for number in range(2000))
+    document = b"\x07\x03doc\x81" + bytes.fromhex("45e25238df912c04") + b"\x05\x01\xa0\x00"
+    done = run(shared_cluster, "-", stdin=b"REDIS0012" + strings + document + b"\xff" + bytes(8))
+    assert (done.returncode, b"doc, of ReJSON-RL in encoding 4" in done.stderr) == (1, True), done.stderr
+    with redis.Redis(port=shared_cluster.ports[0]) as client:
+        assert client.dbsize() == 0

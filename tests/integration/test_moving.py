@@ -10,7 +10,7 @@ import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import islice
 from random import Random
 
@@ -94,10 +94,16 @@ def follow(tmp_path):
         print(one.output.read_text())
 
 
-def caught_up(source):
-    """Until the import has acknowledged what Redis has now."""
-    offset = max(1, source.info("replication")["master_repl_offset"])
-    wait_until(lambda: source.info("replication").get("slave0", {}).get("offset", 0) >= offset, "the import", 60)
+def caught_up(source, cluster, databases=(0, 0)):
+    """Until a marker key has come and gone, which it does after everything that Redis has now."""
+    with (
+        redis.Redis.from_url(f"redis://{address(source)}/{databases[0]}") as theirs,
+        RaftKV(cluster.addresses, db=databases[1], deadline_s=60) as ours,
+    ):
+        theirs.set("marker", 1)
+        wait_until(lambda: ours.get("marker"), "the marker", 60)
+        theirs.delete("marker")
+        wait_until(lambda: not ours.get("marker"), "the marker's deletion", 60)
 
 
 @contextmanager
@@ -136,13 +142,13 @@ def test_every_change_arrives_once_while_leaders_die_and_the_link_breaks(cluster
     seed(source)
     with RaftKV(cluster.addresses, deadline_s=60) as reader, meanwhile(write), meanwhile(read):
         following = follow(cluster, f"redis://{address(source)}")
-        caught_up(source)
+        caught_up(source, cluster)
         for _ in range(rounds):
             cluster.kill(leader := cluster.leader())
-            caught_up(source)
+            caught_up(source, cluster)
             cluster.start(leader)
             assert source.client_kill_filter(_type="slave") == 1
-            caught_up(source)
+            caught_up(source, cluster)
             cluster.wait_ready()
     following.wait("safe")
     assert not differences(contents(cluster), contents_of_redis(source))
@@ -153,7 +159,7 @@ def test_every_change_arrives_once_while_leaders_die_and_the_link_breaks(cluster
 def test_a_new_copy_and_a_flush_remove_what_was_brought_and_nothing_else(shared_cluster, source, follow):
     def check():
         source.incr("checks")
-        caught_up(source)
+        caught_up(source, shared_cluster)
         assert not differences(contents(shared_cluster), contents_of_redis(source) | own)
 
     with redis.Redis(port=shared_cluster.ports[0]) as ours:
@@ -195,12 +201,12 @@ def test_a_key_that_expired_here_comes_back_if_redis_had_kept_it(shared_cluster,
     following.wait("following")
     do(source, "SET unwanted 1")
     do(source, "RPUSH session a", "PEXPIRE session 1000", database=17)
-    caught_up(source)
+    caught_up(source, shared_cluster, (17, 2))
     following.process.send_signal(signal.SIGSTOP)
     do(source, "PERSIST session", "RPUSH session b", database=17)
     wait_until(lambda: not contents(shared_cluster), "the expiry")
     following.process.send_signal(signal.SIGCONT)
-    caught_up(source)
+    caught_up(source, shared_cluster, (17, 2))
     _, theirs, _ = source.pipeline().select(17).lrange("session", 0, -1).select(0).execute()
     assert contents(shared_cluster) == {(2, b"session"): ("list", theirs, -1)}
     do(source, "ACL SETUSER default -psync", "CLIENT KILL TYPE replica")
@@ -308,3 +314,84 @@ def test_random_writes_of_all_kinds_are_followed(make_cluster, follow, tmp_path,
         following.wait("safe")
         assert following.end()["complete"]
         assert not differences(newer.promised(contents(cluster)), newer.promised(contents_of_redis(source)))
+
+
+def test_the_import_is_no_replica_for_failover_and_wait(shared_cluster, source, follow, tmp_path):
+    following = follow(shared_cluster, f"redis://{address(source)}")
+    following.wait("following")
+    for _ in range(2):  # first at offset 0
+        source.execute_command("FAILOVER", "TIMEOUT", 300)
+        wait_until(lambda: source.info()["master_failover_state"] == "no-failover", "the timeout", 60)
+        assert source.info()["role"] == "master"
+        caught_up(source, shared_cluster)
+    assert source.pipeline(transaction=False).incr("n").wait(1, 300).execute() == [1, 0]
+    source.execute_command("FAILOVER")
+    following.wait("waiting")
+    (tmp_path / "replica").mkdir()
+    with running(tmp_path / "replica", replicaof=address(source).replace(":", " ")) as replica:
+        wait_until(lambda: replica.info()["role"] == "master", "the real replica's promotion", 60)
+        replica.incr("n")
+        wait_until(lambda: contents(shared_cluster) == contents_of_redis(replica), "the write", 60)
+
+
+@pytest.fixture
+def shards(tmp_path):
+    """A Redis Cluster of two masters, and a replica of the first."""
+    with ExitStack() as stack:
+        nodes, buses = [], free_ports(3)
+        for bus in map(str, buses):
+            (tmp_path / bus).mkdir()
+            settings = {"cluster_port": bus, "repl_diskless_sync_delay": "0", "cluster_node_timeout": "600000"}
+            nodes.append(stack.enter_context(running(tmp_path / bus, cluster_enabled="yes", **settings)))
+        do(nodes[0], "CLUSTER SET-CONFIG-EPOCH 1", "CLUSTER ADDSLOTSRANGE 0 8191")
+        do(nodes[1], "CLUSTER SET-CONFIG-EPOCH 2", "CLUSTER ADDSLOTSRANGE 8192 16383")
+        for one, other in ((0, 1), (0, 2), (1, 2)):
+            do(nodes[one], f"CLUSTER MEET {address(nodes[other]).replace(':', ' ')} {buses[other]}")
+        wait_until(lambda: all(b"state:ok" in cluster_command(node, "INFO") for node in nodes), "the cluster", 60)
+        cluster_command(nodes[2], "REPLICATE", cluster_command(nodes[0], "MYID"))
+        wait_until(lambda: all(b"slave" in cluster_command(node, "NODES") for node in nodes), "the replica", 60)
+        wait_until(lambda: nodes[2].info()["master_link_status"] == "up", "its link", 60)
+        yield nodes
+
+
+def cluster_command(node, *words):
+    return node.execute_command("cluster", *words)
+
+
+def test_all_masters_of_a_redis_cluster_are_imported_and_followed(shared_cluster, shards, follow):
+    def in_step(*masters):
+        expected = {at: one for master in masters for at, one in contents_of_redis(master).items()}
+        wait_until(lambda: contents(shared_cluster) == expected, "all keys", 60)
+
+    first, second, replica = shards
+    do(first, "SET b 1", "RPUSH {c}list x")  # slots 3300 and 7365
+    do(second, "SET a 1")
+    url, node = f"redis://{address(first)}", shared_cluster.addresses[0]
+    assert "imported 3 keys" in FORKS.run("import", url, "--to", node).stdout
+    assert "Nothing was exported" in FORKS.run("export", url, "--from", node).stderr
+    following = follow(shared_cluster, url)
+    following.wait("following")
+    do(second, "FLUSHALL", "SET d 1")
+    in_step(first, second)
+
+    first_id, second_id = (cluster_command(one, "MYID") for one in (first, second))
+    cluster_command(second, "SETSLOT", 7365, "IMPORTING", first_id)
+    cluster_command(first, "SETSLOT", 7365, "MIGRATING", second_id)
+    first.migrate(*address(second).split(":"), "{c}list", 0, 60_000)
+    following.wait("waiting")
+    assert "slot 7365" in FORKS.run("import", url, "--to", node).stderr
+    for one in (second, first):
+        cluster_command(one, "SETSLOT", 7365, "NODE", second_id)
+    do(second, "RPUSH {c}list y")
+    in_step(first, second)
+
+    wait_until(lambda: b"7365 8192" in cluster_command(replica, "NODES"), "gossip", 60)
+    cluster_command(replica, "FAILOVER", "TAKEOVER")
+    wait_until(lambda: first.info()["role"] == "slave", "the failover", 60)
+    do(replica, "INCR b")
+    in_step(replica, second)
+    later = follow(shared_cluster, f"redis://{address(second)}")
+    assert following.process.wait(60) == 1  # taken over, although it was given another node
+    later.wait("safe")
+    assert later.end()["keys"] == 3
+    in_step(replica, second)

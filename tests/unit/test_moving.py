@@ -17,7 +17,7 @@ from raftkv.cli.moving.target import Target
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError, RaftKVError, UnknownOutcomeError
 from raftkv.offline.loading import Loaded
-from raftkv.offline.mirror import Batch, Mirror
+from raftkv.offline.mirror import Batch, Mirror, MirrorUnion
 from raftkv.protocol.decoder import ResponseError
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store import rdb
@@ -94,6 +94,19 @@ def test_after_each_batch_the_cluster_has_what_redis_has_and_its_own(batches, da
         assert target.keyspace[1].get(b"ours") == b"kept"
 
 
+@pytest.mark.parametrize("source", [0, 1])
+@pytest.mark.parametrize("deleted_at", range(1, 5))
+def test_a_key_moves_between_masters_in_any_order_of_their_streams(source, deleted_at):
+    union, target = MirrorUnion([Mirror(None, 1000), Mirror(None, 1000)]), Unreliable()
+    events = [(source, "SET k 1"), (1 - source, "SET k 5"), (1 - source, "INCR k"), (1 - source, "COPY k other")]
+    events.insert(deleted_at, (source, "DEL k"))
+    for number, line in [*events, (source, "SET own 1"), (source, "FLUSHALL")]:
+        union.mirrors[number].run(0, line.encode().split(), 1000, batch := Batch(1100))
+        union.reconcile(union.mirrors[number], batch)
+        target.deliver(union, batch)
+    assert (dict(target.keyspace[0].items()), union.duplicates) == ({b"k": b"6", b"other": b"6"}, set())
+
+
 def test_a_change_to_a_large_key_goes_as_the_command_and_expiry_is_no_write():
     mirror, batch = Mirror(None, 1000), Batch(1100)
     mirror.run(0, [b"RPUSH", b"l", *[b"x"] * 1000], 1000, Batch(0))
@@ -105,6 +118,10 @@ def test_a_change_to_a_large_key_goes_as_the_command_and_expiry_is_no_write():
 
 
 def test_what_raftkv_has_not_is_named():
+    (rounding,) = Mirror(None, 0).run(0, b"JSON.SET k $ [0.1] FPHA FP16".split(), 0, Batch(0))
+    assert "FPHA" in rounding.kind
+    with pytest.raises(RaftKVError, match="whole slots"):
+        Stream(Position()).feed(encode_commands([b"TRIMSLOTS RANGES 1 0 9".split()]))
     with pytest.raises(UnsupportedError, match=r"BF\.ADD filter.*--skip-unsupported"):
         Mirror(None, 0).run(0, [b"BF.ADD", b"filter", b"x"], 0, Batch(0))
     with pytest.raises(RaftKVError, match="--database 17:0"):

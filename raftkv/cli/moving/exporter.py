@@ -11,7 +11,8 @@ from typing import IO, Any
 from raftkv.cli.connection import Connection
 from raftkv.cli.importer import BATCH_BYTES, BATCH_COMMANDS, Counts
 from raftkv.cli.moving.inflow import Inflow
-from raftkv.cli.moving.remote import Remote, ask
+from raftkv.cli.moving.redis_cluster import view_from
+from raftkv.cli.moving.remote import Remote
 from raftkv.clock import SystemClock
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
@@ -52,8 +53,12 @@ def to_file(node: Connection, path: Path) -> dict[str, Any]:
 
 def to_redis(node: Connection, remote: Remote, databases: Mapping[int, int] | None) -> dict[str, Any]:
     """Keys of the same name are replaced. Raises RaftKVError, OSError."""
-    with remote.connection() as connection:
-        ask(connection, "PING")
+    view = view_from(remote)
+    if view is not None and list(view.layout) != [view.myself]:
+        raise RaftKVError(
+            f"Redis at {remote.name} is one node of a Redis Cluster and would refuse the keys of other nodes. Nothing was "
+            "exported: export to a standalone Redis, and distribute its keys with redis-cli --cluster import"
+        )
     counts = Counts()
     with tempfile.TemporaryFile() as file:
         size = _fetch(node, file)

@@ -1,6 +1,9 @@
 """``raftkv import --follow``: a replica of a Redis that writes into a cluster, until it is told to end.
 
-Redis --link.py--> offline/mirror.py --target.py--> cluster
+Redis --link.py--> shard.py, with its offline/mirror.py --target.py--> cluster
+
+A standalone Redis is one shard. A Redis Cluster has one for each master, and the cluster receives the union of their
+mirrors: a flush or a new copy of one shard cannot touch the keys of another, and a key may move between them.
 """
 
 from __future__ import annotations
@@ -10,20 +13,21 @@ import signal
 import sys
 import time
 from collections.abc import Mapping
-from dataclasses import replace
+from contextlib import suppress
+from functools import partial
 from itertools import chain, islice
-from typing import Any, Final
+from typing import Final
 
 from raftkv.cli.importer import BATCH_BYTES, Counts, Sender, left_out
-from raftkv.cli.moving.lag import QUIET_S, Lag
-from raftkv.cli.moving.link import Link, Position, Stream, linked
-from raftkv.cli.moving.remote import LinkError, Remote, ask
+from raftkv.cli.moving.lag import QUIET_S
+from raftkv.cli.moving.link import POLL_S
+from raftkv.cli.moving.redis_cluster import Node, View, instability, newest, rediscover, view_from
+from raftkv.cli.moving.remote import LinkError, Remote
+from raftkv.cli.moving.shard import Shard
 from raftkv.cli.moving.target import Target
-from raftkv.clock import SystemClock
 from raftkv.commands.args import shown
 from raftkv.errors import RaftKVError
-from raftkv.offline.mirror import Batch, Mirror, Step
-from raftkv.store.rdb_reader import RdbReader, Skipped, Source, UnsupportedError
+from raftkv.offline.mirror import LIBRARIES, Batch, Mirror, MirrorUnion
 
 COPY_KEYS: Final = 1000
 """Of a copy, in one transaction."""
@@ -71,17 +75,20 @@ class Follower:
     ) -> None:
         if databases and len(set(databases.values())) < len(databases):
             raise ValueError("--follow cannot put two databases of Redis into one: their keys may have the same names")
-        self._remote, self._databases, self._skip_unsupported = remote, databases, skip_unsupported
+        self._remote = remote
+        self._new_shard = partial(Shard, databases=databases, skip_unsupported=skip_unsupported)
         self._show = Display(as_json=as_json).show
-        name = remote.name + "".join(f"/{source}:{target}" for source, target in sorted((databases or {}).items()))
-        self._target = Target(sender.client, name, self._wait_for_cluster)
-        self._position = Position()
-        """Where the stream of this link began, or that of the next begins."""
-        self._mirror = Mirror(databases, 0)
-        self._counts = Counts()
-        self._clock = SystemClock()
-        self._ahead_ms = 0
-        """Redis' clock, of this machine's."""
+        self._view = view_from(remote)
+        """The latest layout of the Redis Cluster; None for a standalone Redis."""
+        self._shards = [self._new_shard(remote)] if self._view is None else []
+        # Imports of one Redis Cluster must exclude each other, whichever of its nodes they were given.
+        sources = [remote.name] if self._view is None else sorted(node.id for node in self._view.nodes)
+        chosen = "".join(f"/{source}:{target}" for source, target in sorted((databases or {}).items()))
+        name, *aliases = (source + chosen for source in sources)
+        self._target = Target(sender.client, name, self._wait_for_cluster, aliases)
+        self._union = MirrorUnion()
+        self._unwritten: set[Mirror] = set()
+        """Mirrors that were replaced by a new copy or dropped, which the cluster does not reflect yet."""
         self._copies = self._changes = 0
         self._streaming = False
         self._told_to_end_at: float | None = None
@@ -103,13 +110,16 @@ class Follower:
             ) from error
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
+            for shard in self._shards:
+                shard.disconnect()
         if not complete:
             text = "the cluster may LACK CHANGES of Redis. Do not switch over; run the same command again"
         elif quiet:
-            text = f"the cluster has all {self._mirror.size:,} keys of Redis; switch over now"
+            masters = "" if self._view is None else f" Cluster ({len(self._shards)} masters)"
+            text = f"the cluster has all {self._union.size:,} keys of Redis{masters}; switch over now"
         else:
             text = "the cluster has all that Redis had a moment ago, but its writers may not have stopped"
-        skipped = self._counts.left_out()
+        skipped = Counts.skipped_in(shard.counts for shard in self._shards).left_out()
         text = "\n".join([text, *left_out(skipped)])
         self._show("ended", text, complete=complete, safe=quiet, skipped=skipped, **self._figures())
         return 0 if complete else EXIT_BEHIND
@@ -126,23 +136,15 @@ class Follower:
         self._show("waiting", f"for the cluster: {reason}")
 
     def _figures(self) -> dict[str, int]:
-        return {"keys": self._mirror.size, "changes": self._changes, "copies": self._copies}
+        return {"keys": self._union.size, "changes": self._changes, "copies": self._copies}
 
     def _follow(self) -> bool:
         """Link after link. Whether Redis was quiet at the end."""
+        self._show("connecting", f"waiting for a copy from Redis at {self._remote.name}")
         while True:
             try:
-                with self._remote.connection() as asked:
-                    self._offset_of(asked)  # a refusal should come before the copy
-                if not self._copies:
-                    self._show("connecting", f"waiting for a copy from Redis at {self._remote.name}")
-                with linked(self._remote, self._position) as link:
-                    if link.continues:
-                        self._position = link.position
-                        link.listen()
-                    else:
-                        self._copy(link)
-                    return self._stream(link)
+                self._connect()
+                return self._keep_up()
             except LinkError as error:
                 self._streaming = False
                 if not self._copies:
@@ -150,100 +152,152 @@ class Follower:
                 self._show("reconnecting", error.message)
                 time.sleep(RECONNECT_S)
 
-    def _offset_of(self, asked: Any) -> int | None:
-        """How far Redis is; None if that says nothing: it has another history, or has lost its own master."""
-        lines = ask(asked, "INFO").decode(errors="replace").splitlines()
-        info = dict(line.split(":", 1) for line in lines if ":" in line)
-        if "raftkv_version" in info:
-            raise RaftKVError(f"{self._remote.name} is a raftkv node; it can be copied, without --follow")
-        if "server_time_usec" in info:
-            self._ahead_ms = int(info["server_time_usec"]) // 1000 - self._clock.wall_ms()
-        if info.get("master_link_status") == "down" or info.get("master_replid") != self._position.history:
-            return None
-        return int(info["master_repl_offset"])
-
-    def _copy(self, link: Link) -> None:
-        """Nothing is written before all of the copy has been read."""
-        self._position, self._counts = Position(), Counts()
-        self._mirror = mirror = Mirror(self._databases, self._clock.wall_ms() + self._ahead_ms)
-        self._show("receiving", "a new copy: Redis cannot go on where the link broke" if self._copies else "the copy")
-        with link.copy() as file:
-            link.listen()
-            reader = RdbReader(Source(file, f"the copy of {self._remote.name}"), self._skip_unsupported)
-            for event in reader:
-                if isinstance(event, Skipped):
-                    self._counts.take(event, 0)
-                else:
-                    mirror.load(event)
+    # ------------------------------------------------------------ links and copies
+    def _connect(self) -> None:
+        """Link every shard. Nothing is written before all copies have been read."""
+        if self._view is not None:
+            self._view = rediscover(self._view)
+            self._assign(self._view.masters)
+        for shard in self._shards:
+            if shard.link is None:
+                shard.connect(partial(self._before_copy, shard))
         if not self._copies:
+            self._warn_of_min_replicas()
             self._target.claim()
+        if self._unwritten:
+            self._write_copies()
+
+    def _assign(self, masters: list[Node]) -> None:
+        """Have one shard for each master. A promoted replica takes over its master's, and so continues its stream."""
+        by_id = {shard.node.id: shard for shard in self._shards if shard.node is not None}
+        kept = {node.id: by_id.pop(node.id) for node in masters if node.id in by_id}
+        former = list(by_id.values())
+        for shard in former:
+            shard.disconnect()
+        self._shards = []
+        for node in masters:
+            if node.id not in kept:
+                heirs = [one for one in former if one.node is not None and one.node.slots == node.slots]
+                kept[node.id] = heirs[0] if heirs else self._new_shard(node.remote)
+            kept[node.id].node, kept[node.id].remote = node, node.remote
+            self._shards.append(kept[node.id])
+        self._unwritten.update(shard.mirror for shard in former if shard not in self._shards)
+
+    def _before_copy(self, shard: Shard) -> None:
+        self._unwritten.add(shard.mirror)
+        text = "a new copy: Redis cannot go on where the link broke" if self._copies else "the copy"
+        self._show("receiving", text if self._view is None else f"a copy of the master {shard.remote.name}")
+
+    def _warn_of_min_replicas(self) -> None:
+        """Redis counts every replica that keeps its link alive, whatever offset it acknowledges."""
+        for shard in self._shards:
+            if "min_slaves_good_slaves" in shard.info:
+                print(
+                    f"raftkv import: warning: Redis at {shard.remote.name} counts this import as a replica for "
+                    "min-replicas-to-write; raise that setting by one while it runs",
+                    file=sys.stderr,
+                    flush=True,
+                )
+
+    def _write_copies(self) -> None:
         self._copies += 1
-        gone = [place for place in self._target.brought() if place not in mirror]
-        places, done, total = chain(gone, mirror), 0, len(gone) + mirror.size
+        doubtful = self._union.duplicates
+        self._union = union = MirrorUnion([shard.mirror for shard in self._shards])
+        copies = [mirror for mirror in union.mirrors if mirror in self._unwritten]
+        stale = [
+            place
+            for place in self._target.brought()
+            if place not in union or place in doubtful or place[0] == LIBRARIES
+        ]
+        places, done, total = chain(stale, *copies), 0, len(stale) + sum(mirror.size for mirror in copies)
         while some := list(islice(places, COPY_KEYS)):
             self._show("copying", f"{done:,} of {total:,} keys", done=done, total=total)
-            self._target.replace(mirror, some, BATCH_BYTES)
+            self._target.replace(union, set(some), BATCH_BYTES)
             done += len(some)
-        # A Redis that is a replica passes on its master's stream, in the middle of which a database is selected.
-        self._position = replace(link.position, database=max(0, int(reader.facts.get("repl-stream-db", 0))))
+        self._unwritten.clear()
 
-    def _stream(self, link: Link) -> bool:
-        stream = Stream(self._position)
-        try:
-            with self._remote.connection() as asked:
-                return self._keep_up(link, stream, asked)
-        except LinkError:
-            link.close()
-            while data := link.take():  # Redis may never be able to send it again
-                self._apply(stream.feed(data))
-            raise
-        finally:
-            self._position = stream.position
-
-    def _keep_up(self, link: Link, stream: Stream, asked: Any) -> bool:
-        lag = Lag(time.monotonic(), self._position.offset)
-        asked_at, offset = 0.0, None
+    # ------------------------------------------------------------ the streams
+    def _keep_up(self) -> bool:
         self._streaming = True
-        while self._told_to_end_at is None or lag.complete_at < self._told_to_end_at:
-            if (now := time.monotonic()) - asked_at >= ASK_S:
-                asked_at = now
-                if (offset := self._offset_of(asked)) is not None:
-                    lag.mark(now, offset)
-            writes = self._apply(stream.feed(link.take()))
-            link.committed = stream.position.offset
-            lag.committed(time.monotonic(), stream.position.offset, wrote=writes > 0)
-            if offset is None:
-                self._show("waiting", "Redis has lost its own master, or has a new one")
-            else:
-                self._tell(lag)
-        return lag.is_safe(time.monotonic())
+        asked_at, obstacle, idle = 0.0, "", False
+        for shard in self._shards:
+            shard.restart_lag()
+        try:
+            while True:
+                wait_s = POLL_S / len(self._shards) if idle else 0.0
+                idle = not sum(self._apply(shard, wait_s) for shard in self._shards)
+                if (now := time.monotonic()) - asked_at >= ASK_S:
+                    asked_at, obstacle = now, self._measure()
+                    # Only now is it known that no key has begun to move in what was applied.
+                    if not obstacle and self._has_caught_up():
+                        return self._is_safe()
+                if obstacle:
+                    self._show("waiting", obstacle)
+                else:
+                    self._show_lag()
+        except LinkError:
+            self._drain_broken_links()
+            raise
 
-    def _apply(self, steps: list[Step]) -> int:
-        """How many of them were writes of clients."""
-        batch, now_ms = Batch(self._target.now_ms + SOON_MS), self._clock.wall_ms() + self._ahead_ms
-        for database, argv in steps:
-            try:
-                lacking = self._mirror.run(database, argv, now_ms, batch)
-            except UnsupportedError:
-                if not self._skip_unsupported:
-                    raise
-                lacking = [Skipped(shown(argv[0]), shown(b"".join(argv[1:2])))]
-                batch.writes += 1
-            for one in lacking:
-                if not self._skip_unsupported:
-                    raise one.refused(f"Redis at {self._remote.name}")
-                self._counts.take(one, 0)
+    def _drain_broken_links(self) -> None:
+        """Apply what arrived before the break: Redis may never be able to send it again."""
+        for shard in self._shards:
+            if shard.link is not None and shard.link.error is not None:
+                with suppress(LinkError):
+                    while self._apply(shard, 0.0):
+                        pass
+                shard.disconnect()
+
+    def _apply(self, shard: Shard, wait_s: float) -> bool:
+        """Whether anything had arrived."""
+        batch = Batch(self._target.now_ms + SOON_MS)
+        arrived = shard.receive(batch, wait_s)
+        self._union.reconcile(shard.mirror, batch)
         if batch.changed or time.monotonic() - self._target.answered_at >= IDLE_S:
-            self._target.deliver(self._mirror, batch)
+            self._target.deliver(self._union, batch)
+        shard.committed(batch)
         self._changes += batch.writes
-        return batch.writes
+        return arrived
 
-    def _tell(self, lag: Lag) -> None:
-        now, skipped = time.monotonic(), self._counts.skipped.total()
-        if lag.is_safe(now):
+    def _measure(self) -> str:
+        """Ask every server how far it is. Returns why the answers prove nothing, if so."""
+        obstacles = [shard.measure() for shard in self._shards]
+        if self._view is not None:
+            obstacles.append(self._check_layout(self._view))
+        obstacle = next(filter(None, obstacles), "")
+        if obstacle:
+            for shard in self._shards:
+                shard.restart_lag()
+        return obstacle
+
+    def _check_layout(self, before: View) -> str:
+        """Raises LinkError when other masters have to be followed."""
+        views = [shard.view() for shard in self._shards]
+        self._view = newest(views)
+        if self._view.layout.keys() != before.layout.keys():
+            raise LinkError("the Redis Cluster has other masters now")
+        self._assign(self._view.masters)
+        if reason := instability(before, views):
+            return reason
+        if self._union.duplicates:
+            return f"two masters of the Redis Cluster hold the key '{shown(min(self._union.duplicates)[1])}'"
+        return ""
+
+    def _has_caught_up(self) -> bool:
+        """Whether the import was asked to end, and the cluster has all that Redis had then."""
+        ended_at = self._told_to_end_at
+        return ended_at is not None and all(shard.lag.complete_at >= ended_at for shard in self._shards)
+
+    def _is_safe(self) -> bool:
+        return all(shard.lag.is_safe(time.monotonic()) for shard in self._shards)
+
+    def _show_lag(self) -> None:
+        now, skipped = time.monotonic(), sum(shard.counts.skipped.total() for shard in self._shards)
+        lag_s = max(shard.lag.behind_s(now) for shard in self._shards)
+        lag_bytes = sum(shard.lag.behind_bytes for shard in self._shards)
+        if self._is_safe():
             state, text = "safe", f"in step, and no write for {QUIET_S:g} s: press Ctrl-C, then switch over"
         else:
-            state = "following"
-            text = f"{lag.behind_s(now):.1f} s and {lag.behind_bytes:,} bytes behind, {self._changes:,} changes so far"
+            state, text = "following", f"{lag_s:.1f} s and {lag_bytes:,} bytes behind, {self._changes:,} changes so far"
         text += f"; {skipped:,} LEFT OUT" if skipped else ""
-        self._show(state, text, lag_s=round(lag.behind_s(now), 3), lag_bytes=lag.behind_bytes, **self._figures())
+        self._show(state, text, lag_s=round(lag_s, 3), lag_bytes=lag_bytes, **self._figures())

@@ -1,8 +1,11 @@
 """The link of a replica to a Redis: PSYNC, the copy, then the stream of commands.
 
 Redis drops a replica that is silent, or for which too much piles up. So after the copy a thread takes what comes and
-acknowledges, however long the cluster keeps the rest of the program. It acknowledges what the cluster has committed, not
-what has arrived: the offset that Redis shows for this replica can be relied on.
+acknowledges, however long the cluster keeps the rest of the program.
+
+The acknowledged offset is deliberately not the true one. FAILOVER promotes the first replica whose offset equals the
+master's, and WAIT counts replicas as copies that could be promoted; an import is neither. It also announces no listening
+port, so Sentinel cannot reach it and never selects it.
 """
 
 from __future__ import annotations
@@ -13,14 +16,15 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import IO, Final
 
 import redis
 
 from raftkv.cli.moving.inflow import Inflow
-from raftkv.cli.moving.remote import SILENCE_S, LinkError, Remote, ask, may_pass
+from raftkv.cli.moving.remote import SILENCE_S, LinkError, Remote, ask, info_of, may_pass
+from raftkv.commands.args import shown
 from raftkv.errors import ProtocolError, RaftKVError
 from raftkv.offline.mirror import Step
 from raftkv.protocol.encoder import encode_command
@@ -33,6 +37,8 @@ BATCH_BYTES: Final = 128 * 1024
 POLL_S: Final = 0.05
 ACKNOWLEDGE_S: Final = 0.5
 _NO_DATA: Final = frozenset({b"PING", b"REPLCONF", b"PUBLISH", b"SPUBLISH"})
+_WHOLE_SLOTS: Final = frozenset({b"CLUSTER", b"TRIMSLOTS", b"SFLUSH"})
+"""Atomic slot migration and slot flushes, which add or remove keys without naming them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,13 +58,15 @@ class Stream:
     def __init__(self, position: Position) -> None:
         self.position = position
         """After all that was given out."""
+        self.setslot_offset = 0
+        """After the last CLUSTER SETSLOT, which Valkey refuses unless all replicas acknowledge it."""
         self._offset, self._database = position.offset, position.database
         self._parser = RequestParser()
         self._queued: list[Step] = []
         self._in_transaction = False
 
     def feed(self, data: bytes) -> list[Step]:
-        """Raises ProtocolError."""
+        """Raises RaftKVError."""
         steps: list[Step] = []
         reached = self.position.offset, self.position.database
         for argv in self._parser.feed(data):
@@ -68,6 +76,13 @@ class Stream:
                 self._in_transaction = name == b"MULTI"
             elif name == b"SELECT":
                 self._database = int(argv[1])
+            elif name == b"CLUSTER" and argv[1].upper() == b"SETSLOT":
+                self.setslot_offset = self._offset
+            elif name in _WHOLE_SLOTS:
+                raise RaftKVError(
+                    f"Redis is migrating or flushing whole slots at once ({shown(b' '.join(argv[:2]))}), which cannot be "
+                    "followed; wait until that has finished"
+                )
             elif name not in _NO_DATA:
                 self._queued.append((self._database, argv))
             if not self._in_transaction:
@@ -82,17 +97,19 @@ class Stream:
 class Link:
     """Made by :func:`linked`. Its methods raise LinkError when it has broken."""
 
-    def __init__(self, name: str, connected: socket.socket, position: Position) -> None:
+    def __init__(self, name: str, connected: socket.socket, position: Position, acknowledged: int) -> None:
         self._name, self._socket = name, connected
         self._inflow = Inflow(self._receive)
         self._arrived: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._arrived_bytes = self._taken_bytes = 0
-        self._error: LinkError | None = None
+        self.error: LinkError | None = None
+        """Why nothing more will arrive."""
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._pump, daemon=True)
-        self.committed = 0
-        """The offset that Redis is told."""
-        self._send(b"PSYNC", position.history.encode(), b"%d" % (position.offset + 1))
+        self.acknowledged = acknowledged
+        """The offset that is reported to Redis."""
+        psync = [b"PSYNC", position.history.encode(), b"%d" % (position.offset + 1)]
+        self._send(psync, *([self._acknowledgement()] if acknowledged else []))
         answer = self._inflow.line().decode(errors="replace")
         self.continues = answer.startswith("+CONTINUE")
         """From the position that was asked for; else a copy comes first."""
@@ -106,9 +123,12 @@ class Link:
         self.position = position
         """Where the stream begins."""
 
-    def _send(self, *words: bytes) -> None:
+    def _acknowledgement(self) -> list[bytes]:
+        return [b"REPLCONF", b"ACK", b"%d" % self.acknowledged]
+
+    def _send(self, *commands: list[bytes]) -> None:
         try:
-            self._socket.sendall(encode_command(words))
+            self._socket.sendall(b"".join(map(encode_command, commands)))
         except OSError as error:
             raise LinkError(f"Redis at {self._name}: {error}") from error
 
@@ -144,9 +164,9 @@ class Link:
         while not self._ending.is_set():
             now = time.monotonic()
             try:
-                if told != self.committed or now - told_at >= ACKNOWLEDGE_S:
-                    told, told_at = self.committed, now
-                    self._send(b"REPLCONF", b"ACK", b"%d" % told)
+                if told != self.acknowledged or now - told_at >= ACKNOWLEDGE_S:
+                    told, told_at = self.acknowledged, now
+                    self._send(self._acknowledgement())
                 if self._arrived_bytes - self._taken_bytes < WAITING_BYTES_MAX:
                     self._put(self._receive())
                 else:
@@ -154,25 +174,26 @@ class Link:
                 heard = now
             except LinkError as error:
                 if not isinstance(error.__cause__, TimeoutError) or now - heard > SILENCE_S:
-                    self._error = error
+                    self.error = error
                     return
 
-    def take(self) -> bytes:
-        """About a batch of the stream; nothing if nothing comes for a moment. What came before a break is not lost."""
-        error, data = self._error, bytearray()
+    def take(self, wait_s: float) -> bytes:
+        """About a batch of the stream; nothing if nothing comes in ``wait_s``. What came before a break is not lost."""
+        error, data = self.error, bytearray()
         with suppress(queue.Empty):
             while len(data) < BATCH_BYTES:
-                data += self._arrived.get(block=not data, timeout=POLL_S)
+                data += self._arrived.get(block=not data, timeout=wait_s)
         if error is not None and not data:
             raise error
         self._taken_bytes += len(data)
         return bytes(data)
 
-    def close(self) -> None:
-        """End the thread."""
+    def close(self, error: LinkError | None = None) -> None:
+        """End the thread. :meth:`take` raises ``error`` once it has returned everything that had arrived."""
         self._ending.set()
         if self._thread.is_alive():
             self._thread.join()
+        self.error = self.error or error
 
 
 def _refused(name: str, answer: str) -> RaftKVError:
@@ -198,17 +219,13 @@ def linked(remote: Remote, position: Position, *, copy_only: bool = False) -> It
         if copy_only:
             with suppress(redis.ResponseError):  # before Redis 6.2
                 ask(connection, "REPLCONF", "rdb-only", "1")
-        link = Link(remote.name, connection._sock, position)  # what follows is no RESP, and redis-py has no other way
+        # Redis starts a replica at offset 0. That would be in sync with a master that has never replicated anything.
+        offset = None
+        with suppress(redis.ResponseError):
+            offset = info_of(connection).get("master_repl_offset")
+        raw = connection._sock  # what follows is no RESP, and redis-py has no other way
+        link = Link(remote.name, raw, position, acknowledged=int(offset == "0"))
         try:
             yield link
         finally:
             link.close()
-
-
-@contextmanager
-def copy_of(remote: Remote) -> Iterator[str]:
-    """The name of a temporary RDB file with what Redis holds now. Raises RaftKVError."""
-    with ExitStack() as files:
-        with linked(remote, Position(), copy_only=True) as link:
-            file = files.enter_context(link.copy())
-        yield file.name

@@ -1,7 +1,10 @@
-"""A Redis server, named by a URL. redis-py reads the URL, speaks TLS and logs in."""
+"""A Redis server, named by a URL. redis-py reads the URL and logs in."""
 
 from __future__ import annotations
 
+import copy
+import socket
+import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
@@ -12,6 +15,7 @@ from redis.connection import parse_url
 
 from raftkv.errors import RaftKVError
 from raftkv.offline.importing import parse_databases
+from raftkv.tls.files import Pem, present, trust
 
 CONNECT_S: Final = 5.0
 SILENCE_S: Final = 60.0
@@ -29,22 +33,54 @@ class LinkError(RaftKVError):
     """Redis cannot be reached, or is not ready; that may pass."""
 
 
+class _TlsConnection(redis.Connection):
+    """Takes a finished context, so that PEM files are read as everywhere else in raftkv."""
+
+    def __init__(self, context: ssl.SSLContext, **options: Any) -> None:
+        super().__init__(**options)
+        self._context = context
+
+    def _connect(self) -> socket.socket:
+        plain = super()._connect()  # type: ignore[no-untyped-call]  # redis-py does not annotate it
+        return self._context.wrap_socket(plain, server_hostname=self.host)
+
+
+def _tls_context(options: dict[str, Any]) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = options.get("ssl_check_hostname", True)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    authorities, chain, key = (Pem.read(name, options[name]) if name in options else None for name in _TLS[:3])
+    if authorities:
+        trust(context, authorities)
+    context.load_default_certs()  # last, so that the file's trust settings take precedence
+    if chain:
+        present(context, chain, key or chain)
+    return context
+
+
 class Remote:
-    """Raises ValueError for a URL that is none. No message shows the password."""
+    """Raises ValueError for a URL that is none, and ConfigError for its TLS files. No message shows the password."""
 
     def __init__(self, url: str, password: str = "") -> None:
         try:
             options: dict[str, Any] = parse_url(url)  # type: ignore[no-untyped-call]  # redis-py does not annotate it
         except ValueError:
             raise ValueError(_FORM) from None
-        self._kind = options.pop("connection_class", redis.Connection)
-        tls = self._kind is redis.SSLConnection
+        tls = options.pop("connection_class", None) is redis.SSLConnection
         stray = urlsplit(url).fragment or (urlsplit(url).path.strip("/") and "db" not in options)
         if "host" not in options or stray or options.keys() - _PLAIN - set(_TLS if tls else ()):
             raise ValueError(_FORM)
         self._database = options.pop("db", None)
-        self._options = {"password": password or None, **({"ssl_check_hostname": True} if tls else {}), **options}
+        self._context = _tls_context(options) if tls else None
+        self._options = {"password": password or None, **{name: options[name] for name in options.keys() & _PLAIN}}
         self.name = f"{options['host']}:{options.get('port', 6379)}"
+
+    def sibling(self, ip: str, port: int, hostname: str = "") -> Remote:
+        """Another node of the same Redis Cluster, with the same login. TLS prefers the name, which certificates carry."""
+        host = hostname if hostname and self._context else ip
+        other = copy.copy(self)
+        other._options, other.name = {**self._options, "host": host, "port": port}, f"{host}:{port}"
+        return other
 
     def databases(self, chosen: dict[int, int] | None) -> dict[int, int] | None:
         """Those of ``--database``, or the one in the URL. Raises ValueError."""
@@ -57,10 +93,20 @@ class Remote:
     @contextmanager
     def connection(self) -> Iterator[Any]:
         """One of redis-py, logged in. What goes wrong with it is raised as LinkError if it may pass, else RaftKVError."""
-        made = self._kind(**self._options, protocol=2, socket_connect_timeout=CONNECT_S, socket_timeout=SILENCE_S)
+        options = {**self._options, "protocol": 2, "socket_connect_timeout": CONNECT_S, "socket_timeout": SILENCE_S}
+        made: Any = redis.Connection(**options) if self._context is None else _TlsConnection(self._context, **options)
         try:
-            made.connect()
-            yield made
+            with self.errors():
+                made.connect()
+                yield made
+        finally:
+            made.disconnect()
+
+    @contextmanager
+    def errors(self) -> Iterator[None]:
+        """Translates the exceptions of redis-py as :meth:`connection` does."""
+        try:
+            yield
         except redis.AuthenticationError as error:
             raise RaftKVError(
                 f"Redis at {self.name} refuses the login ({error}): give redis://USER:PASSWORD@{self.name}, or --redis-pass"
@@ -70,8 +116,6 @@ class Remote:
             raise kind(f"Redis at {self.name} answers: {error}") from None
         except redis.RedisError as error:
             raise LinkError(f"Redis at {self.name}: {error}") from None
-        finally:
-            made.disconnect()
 
 
 def may_pass(error: str) -> bool:
@@ -83,3 +127,9 @@ def ask(connection: Any, *words: str) -> Any:
     """The reply to one command."""
     connection.send_command(*words)
     return connection.read_response()
+
+
+def info_of(connection: Any) -> dict[str, str]:
+    """The fields of INFO."""
+    lines = ask(connection, "INFO").decode(errors="replace").splitlines()
+    return dict(line.split(":", 1) for line in lines if ":" in line)

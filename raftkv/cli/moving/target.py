@@ -13,7 +13,7 @@ from __future__ import annotations
 import secrets
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import Any, Final
@@ -24,7 +24,7 @@ from raftkv.client.policy import Kind, Request
 from raftkv.commands.args import shown
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
-from raftkv.offline.mirror import LIBRARIES, Batch, Mirror, Place, Step
+from raftkv.offline.mirror import LIBRARIES, Batch, MirrorUnion, Place, Step
 from raftkv.protocol.decoder import ResponseError
 from raftkv.store.keyspace import DATABASES
 
@@ -46,16 +46,26 @@ class _RefusedError(RaftKVError):
 
 
 class Target:
-    """``waiting`` hears why the cluster keeps the import waiting, on any thread. Methods raise RaftKVError."""
+    """``waiting`` hears why the cluster keeps the import waiting, on any thread. Methods raise RaftKVError.
 
-    def __init__(self, client_of: Callable[[int], RaftKV[bytes]], name: str, waiting: Callable[[str], None]) -> None:
+    ``aliases`` are other names of the same source. If an earlier import used one of them, this one does too.
+    """
+
+    def __init__(
+        self,
+        client_of: Callable[[int], RaftKV[bytes]],
+        name: str,
+        waiting: Callable[[str], None],
+        aliases: Sequence[str] = (),
+    ) -> None:
         self._eventual = {number for number in range(DATABASES) if _is_eventual(client_of(number))}
         self.home = max(set(range(DATABASES)) - self._eventual, default=0)
         """The database of owner and ledger: the one that is least likely to be in use."""
         self._client = client_of(self.home)
         _refuse_eviction(self._client)
         self._waiting = waiting
-        self.ledger = f"raftkv:import:{name}".encode()
+        default, *others = (f"raftkv:import:{one}".encode() for one in (name, *aliases))
+        self.ledger = next((one for one in others if self._client.execute("EXISTS", one, one + b":owner")), default)
         self._owner, self._token = self.ledger + b":owner", secrets.token_hex(16).encode()
         self._stamp_ms = 0
         self.answered_at = 0.0
@@ -88,7 +98,7 @@ class Target:
             if cursor == b"0":
                 return
 
-    def deliver(self, mirror: Mirror, batch: Batch) -> None:
+    def deliver(self, mirror: MirrorUnion, batch: Batch) -> None:
         """Afterwards the cluster has what the mirror has."""
         with suppress(UnknownOutcomeError, _RefusedError):
             self._write(mirror, batch.changed, chain(batch.steps, mirror.whole(batch.whole)), TRANSACTION_BYTES_MAX)
@@ -96,7 +106,7 @@ class Target:
                 return
         self.replace(mirror, batch.changed, TRANSACTION_BYTES_MAX)
 
-    def replace(self, mirror: Mirror, places: Collection[Place], bytes_max: int) -> None:
+    def replace(self, mirror: MirrorUnion, places: Collection[Place], bytes_max: int) -> None:
         """Make these as the mirror has them, in transactions of about ``bytes_max``."""
         while True:
             try:
@@ -106,7 +116,7 @@ class Target:
             else:
                 return
 
-    def _write(self, mirror: Mirror, places: Collection[Place], steps: Iterable[Step], bytes_max: int) -> None:
+    def _write(self, mirror: MirrorUnion, places: Collection[Place], steps: Iterable[Step], bytes_max: int) -> None:
         """The ledger names a key before it is written and until it is removed, should that take several transactions."""
         if eventual := self._eventual.intersection(number for number, _ in places):
             raise RaftKVError(

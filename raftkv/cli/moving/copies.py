@@ -1,0 +1,41 @@
+"""``raftkv import redis://...`` without ``--follow``: one RDB file from the server, or from each master of its cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from raftkv.cli.moving.link import Position, linked
+from raftkv.cli.moving.redis_cluster import View, instability, newest, view_from, views_of
+from raftkv.cli.moving.remote import Remote
+from raftkv.errors import RaftKVError
+from raftkv.offline.importing import ShardFile
+
+
+@contextmanager
+def copies_of(remote: Remote) -> Iterator[list[ShardFile]]:
+    """Temporary files that together hold all keys. Raises RaftKVError."""
+    view = view_from(remote)
+    with ExitStack() as files:
+        if view is None:
+            yield [ShardFile(_fetch(remote, files))]
+            return
+        view = newest([view])
+        _require_stable(view)
+        copies = [ShardFile(_fetch(node.remote, files), node.owns) for node in view.masters]
+        _require_stable(view)  # a key that moved between two copies would be in neither
+        yield copies
+
+
+def _fetch(remote: Remote, files: ExitStack) -> Path:
+    with linked(remote, Position(), copy_only=True) as link:
+        return Path(files.enter_context(link.copy()).name)
+
+
+def _require_stable(view: View) -> None:
+    if reason := instability(view, views_of(view.masters)):
+        raise RaftKVError(
+            f"{reason}, so a copy could miss keys. Nothing was imported: run the same command again when "
+            "redis-cli --cluster check reports no problem, or use --follow"
+        )

@@ -1,0 +1,151 @@
+"""One followed Redis server: a standalone one, or the current master of one shard of a Redis Cluster."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from typing import Any
+
+from raftkv.cli.importer import Counts
+from raftkv.cli.moving.lag import Lag
+from raftkv.cli.moving.link import Link, Position, Stream, linked
+from raftkv.cli.moving.redis_cluster import Node, View, read_view
+from raftkv.cli.moving.remote import LinkError, Remote, info_of
+from raftkv.clock import SystemClock
+from raftkv.commands.args import shown
+from raftkv.errors import RaftKVError
+from raftkv.offline.mirror import Batch, Mirror
+from raftkv.store.rdb_reader import RdbReader, Skipped, Source, UnsupportedError
+
+
+class Shard:
+    """Keeps a mirror of the server's data and its replication position, across links and failovers.
+
+    Methods raise LinkError when the server cannot be reached, and RaftKVError when the import cannot go on.
+    """
+
+    def __init__(self, remote: Remote, databases: Mapping[int, int] | None, *, skip_unsupported: bool) -> None:
+        self.remote = remote
+        self.node: Node | None = None
+        """None for a standalone server."""
+        self.mirror = Mirror(databases, 0)
+        self.counts = Counts()
+        self.lag = Lag(0.0, 0)
+        self.link: Link | None = None
+        self.info: dict[str, str] = {}
+        """The server's latest reply to INFO."""
+        self._skip_unsupported = skip_unsupported
+        self._stream = Stream(Position())
+        self._connections = ExitStack()
+        self._control: Any = None
+        self._clock = SystemClock()
+        self._ahead_ms = 0
+        """How far the server's clock is ahead of this machine's."""
+
+    def connect(self, before_copy: Callable[[], None]) -> None:
+        """Continue the stream, or replace the mirror by a new copy. After an error the mirror may be incomplete."""
+        with ExitStack() as opened:
+            self._control = opened.enter_context(self.remote.connection())
+            self.read_info()  # a refusal should come before the copy
+            if self.node is not None:
+                read_view(self._control, self.remote, self.node.id)
+            link = opened.enter_context(linked(self.remote, self._stream.position))
+            if link.continues:
+                self._stream = Stream(link.position)
+                link.listen()
+            else:
+                before_copy()
+                self._load(link)
+            self.link, self._connections = link, opened.pop_all()
+
+    def disconnect(self) -> None:
+        """Changes that were received but not applied are requested again by the next link."""
+        self.link = None
+        self._connections.close()
+
+    def restart_lag(self) -> None:
+        """Forget what was measured so far."""
+        self.lag = Lag(time.monotonic(), self._stream.position.offset)
+
+    def _load(self, link: Link) -> None:
+        self._stream, self.counts = Stream(Position()), Counts()
+        self.mirror.clear(self._now_ms())
+        with link.copy() as file:
+            link.listen()
+            reader = RdbReader(Source(file, f"the copy of {self.remote.name}"), self._skip_unsupported)
+            for event in reader:
+                if isinstance(event, Skipped):
+                    self.counts.take(event, 0)
+                else:
+                    self.mirror.load(event)
+        # A Redis that is a replica passes on its master's stream, in the middle of which a database is selected.
+        self._stream = Stream(replace(link.position, database=max(0, int(reader.facts.get("repl-stream-db", 0)))))
+
+    def _now_ms(self) -> int:
+        return self._clock.wall_ms() + self._ahead_ms
+
+    # ------------------------------------------------------------ the control connection
+    @contextmanager
+    def _asking(self) -> Iterator[Any]:
+        try:
+            with self.remote.errors():
+                yield self._control
+        except LinkError as error:
+            if self.link is not None:
+                self.link.close(error)
+            raise
+
+    def read_info(self) -> None:
+        """Update :attr:`info`."""
+        with self._asking() as connection:
+            self.info = info_of(connection)
+        if "raftkv_version" in self.info:
+            raise RaftKVError(f"{self.remote.name} is a raftkv node; it can be copied, without --follow")
+        if self.node is None and self.info.get("cluster_enabled") == "1":
+            raise RaftKVError(f"Redis at {self.remote.name} has become a node of a Redis Cluster")
+        if "server_time_usec" in self.info:
+            self._ahead_ms = int(self.info["server_time_usec"]) // 1000 - self._clock.wall_ms()
+
+    def view(self) -> View:
+        """The Redis Cluster as this server sees it."""
+        with self._asking() as connection:
+            return read_view(connection, self.remote)
+
+    def measure(self) -> str:
+        """Record the server's offset in :attr:`lag`, or return why it is no evidence that writers have stopped."""
+        asked_at = time.monotonic()
+        self.read_info()
+        info = self.info
+        if info.get("master_failover_state", "no-failover") != "no-failover":
+            return "Redis has paused writes for FAILOVER; if it has no real replica, send it FAILOVER ABORT"
+        if info.get("master_link_status") == "down" or info.get("master_replid") != self._stream.position.history:
+            return "Redis has lost its own master, or has a new one"
+        self.lag.mark(asked_at, int(info["master_repl_offset"]))
+        return ""
+
+    # ------------------------------------------------------------ the stream
+    def receive(self, batch: Batch, wait_s: float) -> bool:
+        """Run the changes that have arrived on the mirror, and add them to ``batch``. Whether anything had arrived."""
+        data = self.link.take(wait_s) if self.link is not None else b""
+        now_ms = self._now_ms()
+        for database, argv in self._stream.feed(data):
+            try:
+                lacking = self.mirror.run(database, argv, now_ms, batch)
+            except UnsupportedError:
+                if not self._skip_unsupported:
+                    raise
+                lacking = [Skipped(shown(argv[0]), shown(b"".join(argv[1:2])))]
+                batch.writes += 1
+            for one in lacking:
+                if not self._skip_unsupported:
+                    raise one.refused(f"Redis at {self.remote.name}")
+                self.counts.take(one, 0)
+        return bool(data)
+
+    def committed(self, batch: Batch) -> None:
+        """The cluster has everything that was received."""
+        self.lag.committed(time.monotonic(), self._stream.position.offset, wrote=batch.writes > 0)
+        if self.link is not None:
+            self.link.acknowledged = max(self.link.acknowledged, self._stream.setslot_offset)
