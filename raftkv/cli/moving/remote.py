@@ -37,7 +37,7 @@ class _TlsConnection(redis.Connection):
     """Takes a finished context, so that PEM files are read as everywhere else in raftkv."""
 
     def __init__(self, context: ssl.SSLContext, **options: Any) -> None:
-        super().__init__(**options)
+        super().__init__(**options)  # type: ignore[no-untyped-call]  # redis-py does not annotate it
         self._context = context
 
     def _connect(self) -> socket.socket:
@@ -94,7 +94,8 @@ class Remote:
     def connection(self) -> Iterator[Any]:
         """One of redis-py, logged in. What goes wrong with it is raised as LinkError if it may pass, else RaftKVError."""
         options = {**self._options, "protocol": 2, "socket_connect_timeout": CONNECT_S, "socket_timeout": SILENCE_S}
-        made: Any = redis.Connection(**options) if self._context is None else _TlsConnection(self._context, **options)
+        plain: Any = redis.Connection
+        made = plain(**options) if self._context is None else _TlsConnection(self._context, **options)
         try:
             with self.errors():
                 made.connect()
