@@ -327,8 +327,11 @@ def test_the_import_is_no_replica_for_failover_and_wait(shared_cluster, source, 
     assert source.pipeline(transaction=False).incr("n").wait(1, 300).execute() == [1, 0]
     source.execute_command("FAILOVER")
     following.wait("waiting")
+    source.execute_command("FAILOVER", "ABORT")
     (tmp_path / "replica").mkdir()
     with running(tmp_path / "replica", replicaof=address(source).replace(":", " ")) as replica:
+        wait_until(lambda: replica.info()["master_link_status"] == "up", "the replica", 60)
+        source.execute_command("FAILOVER")
         wait_until(lambda: replica.info()["role"] == "master", "the real replica's promotion", 60)
         replica.incr("n")
         wait_until(lambda: contents(shared_cluster) == contents_of_redis(replica), "the write", 60)
