@@ -363,8 +363,12 @@ def cluster_command(node, *words):
 
 def test_all_masters_of_a_redis_cluster_are_imported_and_followed(shared_cluster, shards, follow):
     def in_step(*masters):
-        expected = {at: one for master in masters for at, one in contents_of_redis(master).items()}
-        wait_until(lambda: contents(shared_cluster) == expected, "all keys", 60)
+        expected = {
+            (0, key): master.get(key) if master.type(key) == b"string" else master.lrange(key, 0, -1)
+            for master in masters
+            for key in master.scan_iter()
+        }
+        wait_until(lambda: {at: one[1] for at, one in contents(shared_cluster).items()} == expected, "all keys", 60)
 
     first, second, replica = shards
     do(first, "SET b 1", "RPUSH {c}list x")  # slots 3300 and 7365
