@@ -16,6 +16,9 @@ x-settings: &settings
   RAFTKV_PEERS: n1=n1:17379,n2=n2:17379,n3=n3:17379,n4=n4:17379,n5=n5:17379
   RAFTKV_PEER_LISTEN: 0.0.0.0:17379
   RAFTKV_INSECURE: "yes"  # only these containers reach the nodes
+  RAFTKV_EVENTUAL: "1"
+  RAFTKV_LOGFILE: /var/lib/raftkv/node.log  # in the node's volume, where the service chaos can read it
+  RAFTKV_LOGFILE_ROTATION: none
 
 services:
   toxiproxy:
@@ -29,7 +32,7 @@ services:
     healthcheck: {disable: true}
     init: true
     tmpfs: [/var/lib/raftkv]  # else the image's volume would be left behind by each start
-    ports: ["127.0.0.1:${TOXIPROXY_PORT:-8474}:8474", "127.0.0.1:7401-7405:7401-7405"]
+    ports: ["127.0.0.1:${TOXIPROXY_PORT:-8474}:8474", "127.0.0.1:${CLIENT_PORTS:-7401-7405}:7401-7405"]
 
   chaos:
     <<: *node
@@ -41,10 +44,10 @@ services:
       n5: {condition: service_healthy}
     command: >-
       chaos run --workload ${WORKLOAD:-append} --nemesis ${NEMESIS:-partition,slow,lossy} --time ${TIME:-60}
-      --toxiproxy http://toxiproxy:8474
+      --toxiproxy http://toxiproxy:8474 --node-log /nodes/{node}/node.log
       --cluster toxiproxy:7401,toxiproxy:7402,toxiproxy:7403,toxiproxy:7404,toxiproxy:7405
     healthcheck: {disable: true}
-    volumes: [runs:/var/lib/raftkv]
+    volumes: [runs:/var/lib/raftkv, "n1:/nodes/n1:ro", "n2:/nodes/n2:ro", "n3:/nodes/n3:ro", "n4:/nodes/n4:ro", "n5:/nodes/n5:ro"]
 
   n1:
     <<: *node

@@ -112,13 +112,17 @@ def _findings(findings: Sequence[str]) -> Element | None:
     if not findings:
         return None
     rows = [[element("bdi", clipped(one))] for one in findings]
-    return _section("Errors that no client should ever see", _table(["error"], rows, "t"))
+    return _section("Failed recoveries and unexpected errors", _table(["error"], rows, "t"))
 
 
 # -------------------------------------------------------------- over time
 def _over_time(axis: Axis, results: Results, series: Series) -> Element:
-    faults = _section("Faults", plots.faults(axis, results), _fault_table(results)) if results.faults else None
-    if faults is None:
+    if results.faults:
+        note = _note(
+            "A fault lasts until every member serves again and has caught up. Hatched: undone, but recovering."
+        )
+        faults = _section("Faults", note, plots.faults(axis, results), _fault_table(results))
+    else:
         faults = _section("Faults", _note("None: nothing was done to the cluster."))
     slices = [
         [
@@ -150,13 +154,21 @@ def _over_time(axis: Axis, results: Results, series: Series) -> Element:
 
 
 def _fault_table(results: Results) -> Element:
+    def moment(at: float | None) -> str:
+        return "never" if at is None else f"{at:.1f} s"
+
     rows: list[list[Node]] = [
-        [one.name, element("bdi", one.what), f"{one.begin:.1f} s", "never" if one.end is None else f"{one.end:.1f} s"]
+        [
+            one.name,
+            element("bdi", one.what),
+            moment(one.begin),
+            "" if one.undone is None else moment(one.undone),
+            "interrupted" if one.recovered is None else moment(one.end if one.recovered else None),
+        ]
         for one in results.faults
     ]
-    return _folded(
-        f"{several(len(rows), 'fault')} as a table", _table(["fault", "what", "from", "until"], rows, "  ff")
-    )
+    heads = ["fault", "what", "from", "undone", "recovered"]
+    return _folded(f"{several(len(rows), 'fault')} as a table", _table(heads, rows, "  fff"))
 
 
 def _leaders(results: Results) -> Element:

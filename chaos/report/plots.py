@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Final
 from xml.etree.ElementTree import Element
 
@@ -15,7 +16,7 @@ from chaos.report.lanes import lines
 from chaos.report.markup import element
 from chaos.report.results import Fault, Results
 from chaos.report.series import COLUMNS, ROWS_A_DECADE, Series, ticks
-from chaos.report.words import number, several, span
+from chaos.report.words import clipped, number, several, span
 
 HEIGHT: Final = 100
 """Of each plot, in its own units."""
@@ -29,6 +30,10 @@ LEAST_SHARE: Final = 0.002
 """Of the time axis, about the width of a line: roles held for less are drawn as the last of them, a gap between faults is closed."""
 FAULTS_APART_MAX: Final = 300
 """Of one kind; more are drawn as the times in which there was one."""
+LABELLED_MAX: Final = 60
+"""Faults of one kind that get a label; more are named in tooltips and in the table."""
+CHARACTER_SHARE: Final = 0.008
+"""Share of the time axis reserved for each character of a label. On a narrow screen labels wrap."""
 _TIME_UNITS: Final = ((3600.0, " h"), (60.0, " min"), (1.0, " s"), (1e-3, " ms"), (1e-6, " µs"))
 
 
@@ -41,8 +46,8 @@ class Axis:
         self._bands = merged(map(self.lasted, faults), LEAST_SHARE * until)
 
     def lasted(self, fault: Fault) -> tuple[float, float]:
-        """From when to when: one that was never taken back lasts until the end."""
-        return fault.begin, self.until if fault.end is None else fault.end
+        """From when to when: one that was never taken back, or recovered from, lasts until the end."""
+        return fault.begin, fault.end if fault.end is not None and fault.recovered else self.until
 
     def percent(self, moment: float) -> float:
         return round(100 * min(max(moment / self.until, 0.0), 1.0), 3)
@@ -96,24 +101,44 @@ def faults(axis: Axis, results: Results) -> Element:
         alike = [one for one in results.faults if one.name == name]
         if len(alike) > FAULTS_APART_MAX:
             alike = [Fault(name, *span) for span in merged(map(axis.lasted, alike), LEAST_SHARE * axis.until)]
-        for place, line in enumerate(lines(alike, axis.lasted)):
-            label = "" if place else element("span", name, title=name)
-            lanes.append(axis.panel(label, *(_fault(axis, one) for one in line), kind="lane faults"))
+        labelled = len(alike) <= LABELLED_MAX
+        for place, line in enumerate(lines(alike, partial(_room, axis) if labelled else axis.lasted)):
+            bars = [part for one in line for part in _fault(axis, one)]
+            captions = [_caption(axis, one) for one in line if labelled]
+            lanes.append(axis.panel("" if place else element("span", name), *bars, *captions, kind="lane faults"))
     told = "Faults over time; the table below has them all"
     return element("figure", lanes, axis.scale(), role="group", aria_label=told)
 
 
-def _fault(axis: Axis, one: Fault) -> Element:
+def _label(one: Fault) -> str:
+    return clipped(one.what) + (" (never recovered)" if one.recovered is False else "")
+
+
+def _room(axis: Axis, one: Fault) -> tuple[float, float]:
+    """The part of the time axis that a fault's bar and label take; at the right edge the label extends to the left."""
+    begin, end = axis.lasted(one)
+    width = min((len(_label(one)) + 2) * CHARACTER_SHARE, 1.0) * axis.until
+    left = min(begin, axis.until - width)
+    return left, max(end, left + width)
+
+
+def _caption(axis: Axis, one: Fault) -> Element:
+    left, right = _room(axis, one)
+    aligned = ";text-align:right" if left < one.begin else ""
+    return element("bdi", _label(one), class_="caption", style=axis.style(left, right) + aligned)
+
+
+def _fault(axis: Axis, one: Fault) -> list[Element]:
+    """The bar of a fault, with the recovery hatched."""
     now = f"{one.name} {one.what}".strip()
-    place = axis.style(*axis.lasted(one))
-    return element(
-        "b", element("span", one.what), class_="fault", style=place, title=f"{now}, {when(one)}", data_now=now
-    )
+    begin, end = axis.lasted(one)
+    bar = element("b", class_="fault", style=axis.style(begin, end), title=f"{now}, {when(one)}", data_now=now)
+    return [bar] if one.undone is None else [bar, element("i", class_="recovery", style=axis.style(one.undone, end))]
 
 
 def when(fault: Fault) -> str:
     """From when to when it lasted."""
-    if fault.end is None:
+    if fault.end is None or not fault.recovered:
         return f"from {fault.begin:.1f} s on"
     return f"{fault.begin:.1f} s to {fault.end:.1f} s"
 

@@ -58,6 +58,10 @@ class Fault(msgspec.Struct, frozen=True):
     end: float | None = None
     """None: it was never taken back."""
     what: str = ""
+    undone: float | None = None
+    """When the nemesis took it back; the cluster recovered from then until ``end``."""
+    recovered: bool | None = True
+    """False: the runner gave up at ``end``. None: the run was interrupted."""
 
 
 class Availability(msgspec.Struct, frozen=True):

@@ -7,7 +7,7 @@ from typing import Final
 STYLE: Final = """
 :root { color-scheme: light dark; --page: #fff; --ink: #1c2026; --soft: #5b6370; --line: #dfe2e7; --pale: #f4f5f7;
   --ok: #2c6cb0; --fail: #a85b00; --info: #97278a; --bad: #b42318; --good: #1d7a46; --band: #e8a3202e;
-  --fault: #f3d9a4; --leader: #2c4a6e; --onleader: #fff; --follower: #b9c6d6; --gutter: 7rem; }
+  --fault: #f3d9a4; --leader: #2c4a6e; --onleader: #fff; --follower: #b9c6d6; --gutter: 8.5rem; }
 @media (prefers-color-scheme: dark) { :root { --page: #14171b; --ink: #e4e7eb; --soft: #9da6b3; --line: #2f353d;
   --pale: #1d2126; --ok: #6ba6e8; --fail: #e39a3f; --info: #dd7fd0; --bad: #ff8a7d; --good: #63c78e;
   --band: #e8a32026; --fault: #6b4d17; --leader: #9cc0ea; --onleader: #14171b; --follower: #44566b; } }
@@ -28,11 +28,11 @@ bdi.words { font: inherit; }
 figure { margin: .75rem 0 0; }
 .panel { display: grid; grid-template-columns: var(--gutter) minmax(0, 1fr); margin-top: .3rem; }
 .name { position: relative; padding-right: .6rem; text-align: right; font-size: .85rem; line-height: 1.5rem; }
-.name > span:first-child { display: block; overflow: hidden; text-overflow: ellipsis; white-space: nowrap; }
+.name > span:first-child { display: block; }
 .name > em { font-style: normal; position: absolute; right: .6rem; top: 50%; translate: 0 -50%; line-height: 1.2; white-space: nowrap; }
 .name small { display: block; font-size: .75rem; }
 .name > span[style] { position: absolute; right: .6rem; translate: 0 -50%; color: var(--soft); font-size: .75rem;
-  line-height: 1; overflow: visible; }
+  line-height: 1; white-space: nowrap; }
 .plot { position: relative; border-bottom: 1px solid var(--line); overflow: hidden; }
 .plot.lane { height: 1.5rem; border: 0; background: var(--pale); }
 .plot.tall { height: 15rem; } .plot.middle { height: 7rem; } .plot.low { height: 2.6rem; }
@@ -43,8 +43,12 @@ figure { margin: .75rem 0 0; }
 .scale span { position: absolute; top: .25rem; translate: -50% 0; white-space: nowrap; } .scale span:first-child { translate: 0 0; }
 .fault, .role { font-size: .75rem; font-weight: 400; line-height: 1.5rem; padding: 0 .35rem; overflow: hidden;
   overflow-wrap: normal; min-width: 2px; }
-.fault::before, .role::before { content: ""; display: inline-block; } .fault span, .role span { display: inline-block; white-space: nowrap; }
-.fault { background: var(--fault); border-left: 2px solid var(--fail); }
+.role::before { content: ""; display: inline-block; } .role span { display: inline-block; white-space: nowrap; }
+.plot.lane.faults { display: grid; grid-template-columns: minmax(0, 1fr); height: auto; min-height: 1.5rem; }
+.faults > .fault { height: .7rem; padding: 0; background: var(--fault); border-left: 2px solid var(--fail); }
+.faults > .recovery { height: .7rem; pointer-events: none;
+  background: repeating-linear-gradient(135deg, var(--fail) 0 1px, transparent 1px 4px); }
+.faults > .caption { position: relative; grid-area: 1/1; height: auto; padding-top: .75rem; font: .75rem/1.3 system-ui, sans-serif; }
 .plot > .role { padding: 0; } .role span { padding-left: .35rem; }
 .leader { background: var(--leader); color: var(--onleader); border-right: 1px solid var(--page); }
 .plot > .follower { top: 40%; height: 20%; background: var(--follower); }

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -28,8 +30,11 @@ class Attached:
 
     kind: str = "attached"
 
-    def __init__(self, addresses: Sequence[str], password: str = "", toxiproxy: str = "", user: str = "") -> None:
-        """Raises ConfigError when none of them answers."""
+    def __init__(
+        self, addresses: Sequence[str], password: str = "", toxiproxy: str = "", user: str = "", node_log: str = ""
+    ) -> None:
+        """``node_log`` is the path of the log files, with ``{node}`` for the id. Raises ConfigError when no node answers."""
+        self._node_log = node_log
         self.abilities: frozenset[Ability] = frozenset({"commands", "links"} if toxiproxy else {"commands"})
         self._mesh = Mesh.found(toxiproxy) if toxiproxy else None
         self.addresses: Sequence[str] = list(addresses)
@@ -101,8 +106,19 @@ class Attached:
 
         wait_until(same, "all nodes have applied the same entries", CONVERGED_WITHIN_S)
 
-    def save_logs(self, _folder: Path) -> list[str]:
-        return []
+    def _log_of(self, name: str) -> Path:
+        return Path(self._node_log.replace("{node}", name))
+
+    def save_logs(self, folder: Path) -> list[str]:
+        saved = []
+        for name in self.names if self._node_log else ():
+            try:
+                shutil.copyfile(self._log_of(name), folder / f"{name}.log")
+            except OSError as error:  # the verdict must not be lost over a log
+                print(f"raftkv chaos: --node-log: no log of {name}: {error}", file=sys.stderr)
+            else:
+                saved.append(name)
+        return saved
 
     def close(self) -> None:
         """It is not ours to end."""
@@ -120,7 +136,7 @@ class Containers(Attached):
         if "toxiproxy" in services:
             toxiproxy = f"http://{_published(services['toxiproxy'], TOXIPROXY_PORT)}"
             clients = Mesh.found(toxiproxy).clients
-            addresses = [clients[name] for name in nodes]
+            addresses = [_published(services["toxiproxy"], f"{split_address(clients[name])[1]}/tcp") for name in nodes]
         else:
             addresses = [_published(one, CLIENT_PORT) for one in self._containers]
         self._down: set[int] = set()
@@ -162,7 +178,16 @@ class Containers(Attached):
 
     def save_logs(self, folder: Path) -> list[str]:
         for name, container in zip(self.names, self._containers, strict=True):
-            (folder / f"{name}.log").write_text(_docker("logs", container, also_errors=True), encoding="utf-8")
+            log = folder / f"{name}.log"
+            log.write_bytes(b"")
+            variables = json.loads(_docker("inspect", "--format", "{{json .Config.Env}}", container))
+            if logfile := dict(one.partition("=")[::2] for one in variables).get("RAFTKV_LOGFILE"):
+                try:
+                    _docker("cp", f"{container}:{logfile}", str(log.resolve()))
+                except ConfigError as error:  # the verdict must not be lost over a log
+                    print(f"raftkv chaos: {error}", file=sys.stderr)
+            with log.open("a", encoding="utf-8") as file:
+                file.write(_docker("logs", container, also_errors=True))
         return list(self.names)
 
 

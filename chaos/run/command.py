@@ -56,6 +56,9 @@ def run(
             help="Run this at each begin and end of a fault, with CHAOS_PHASE, CHAOS_FAULT and CHAOS_WHAT in its environment.",
         ),
     ] = "",
+    node_log: Annotated[
+        str, typer.Option("--node-log", metavar="PATH", help="With --cluster HOST:PORT,...: log files to keep with the run. {node} stands for a node's id.")
+    ] = "",
     runs: Annotated[Path, typer.Option("--runs", metavar="DIR", help="Each run leaves a directory there.")] = Path("runs"),
 ) -> None:  # fmt: skip
     """Run clients against a cluster while faults strike, then judge all that they were told.
@@ -68,7 +71,7 @@ def run(
 
     wishes = Wishes(
         workload, nemesis, seconds, concurrency, cluster, nodes, user, password, seed, toxiproxy, other, on_fault, runs,
-        _as_typed(password), plain,
+        _as_typed(password), plain, node_log,
     )  # fmt: skip
     try:
         answer = start(wishes)

@@ -109,7 +109,8 @@ def _partition_oneway(target: Target, rng: Random) -> Iterator[str]:
     name, mute = target.names[leader], rng.random() < 0.5
     for other in target.others(leader):
         target.links.cut(*((name, target.names[other]) if mute else (target.names[other], name)))
-    yield f"{name} is not heard" if mute else f"{name} hears nobody"
+    others = " ".join(target.names[one] for one in target.others(leader))
+    yield f"{name} cannot send to {others}" if mute else f"{others} cannot send to {name}"
     target.links.heal()
 
 
@@ -271,10 +272,31 @@ def _upgrade(target: Processes, _rng: Random) -> Iterator[str]:
         target.restart(one, other=False)
 
 
-@nemesis("members", "a new member joins, and an old one leaves", "members")
-def _members(target: Processes, _rng: Random) -> Iterator[str]:
-    joined, left = target.replace()
-    yield f"{joined} for {left}"
+@nemesis("members", "a node is added, then an old one is removed; that one restarts and stays reachable", "members")
+def _members(target: Processes, rng: Random) -> Iterator[str]:
+    old = rng.choice(target.present)
+    new = target.add()
+    target.remove(old)
+    target.kill(old)
+    target.start(old)
+    yield f"{target.names[new]} for {target.names[old]}"
+
+
+@nemesis("members-replace", "a new node replaces an old one in one step; that one stays reachable", "members")
+def _members_replace(target: Processes, rng: Random) -> Iterator[str]:
+    old = rng.choice(target.present)
+    yield f"{target.names[target.add(replaces=old)]} for {target.names[old]}"
+
+
+@nemesis("members-rejoin", "a member is removed, and later added again with an empty data directory", "members")
+def _members_rejoin(target: Processes, rng: Random) -> Iterator[str]:
+    if len(target.present) == 1:
+        yield "skipped: the only member cannot be removed"
+        return
+    place = rng.choice(target.present)
+    target.remove(place)
+    yield target.names[place]
+    target.add(place)
 
 
 @nemesis("transfer", "leadership is handed on, ten times in a row", "commands")

@@ -32,6 +32,11 @@ class Fault(NamedTuple):
     what: str
     begin: float
     end: float
+    """When every member had caught up again, or the runner stopped waiting for that."""
+    undone: float | None = None
+    """When the nemesis had started the process or restored the link. Recovery lasts from here to ``end``."""
+    recovered: bool | None = True
+    """None if the run was interrupted first."""
 
 
 def checks_of(findings: Iterable[Finding]) -> list[dict[str, Any]]:
@@ -81,8 +86,8 @@ def _shown(one: Operation) -> dict[str, Any]:
 
 
 def availability_of(faults: Sequence[Fault], operations: Sequence[Operation]) -> list[dict[str, Any]]:
-    """For each kind of fault: how long no linearizable write was acknowledged, and how long after it had ended."""
-    acked = linearizable_acknowledgements(operations)
+    """For each kind of fault: how long no linearizable write was acknowledged, and how long after it was undone."""
+    acked = served_writes(operations)
 
     def after(moment: float) -> float | None:
         place = bisect_left(acked, moment)
@@ -92,7 +97,7 @@ def availability_of(faults: Sequence[Fault], operations: Sequence[Operation]) ->
     for name, group in itertools.groupby(sorted(faults), key=lambda one: one.name):
         some = list(group)
         gaps = [longest_between(acked, one.begin, one.end + (after(one.end) or 0.0)) for one in some]
-        healed = [found for one in some if (found := after(one.end)) is not None]
+        healed = [found for one in some if (found := after(one.undone or one.end)) is not None]
         rows.append({
             "name": name, "times": len(some), "longest_s": round(max(gaps), 3), "median_s": round(statistics.median(gaps), 3),
             "after_heal_s": round(max(healed), 3) if healed else None,
@@ -100,9 +105,9 @@ def availability_of(faults: Sequence[Fault], operations: Sequence[Operation]) ->
     return rows
 
 
-def linearizable_acknowledgements(operations: Iterable[Operation]) -> list[float]:
-    """Eventual databases take writes whatever happens, and so say nothing about the cluster."""
-    return acknowledgements([one for one in operations if not READS[one.model].eventual])
+def served_writes(operations: Sequence[Operation]) -> list[float]:
+    """When writes were acknowledged. Eventual writes need no quorum, so they count only if there are no others."""
+    return acknowledgements([one for one in operations if not READS[one.model].eventual] or operations)
 
 
 def counts_of(operations: Iterable[Operation]) -> dict[str, int]:

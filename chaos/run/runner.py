@@ -122,9 +122,8 @@ class Run:
                 continue
             if not left:
                 left = self._rng.sample(self.plan.nemeses, len(self.plan.nemeses))
-            self._one(left.pop(), until, observer)
-            if self._checks_failover:  # killing the next node while this one still starts would end the majority
-                self._guarded("serve on all nodes again", self.target.heal)
+            if not self._one(left.pop(), until, observer):
+                return  # a further fault could remove the majority, and would be blamed for this outage
             self._await_writes()
 
     @property
@@ -135,18 +134,25 @@ class Run:
         wanted = self.plan.writes_between
         self._guarded("take writes", lambda: self.load.wait_acknowledged(wanted, WRITES_WITHIN_S))
 
-    def _one(self, nemesis: Nemesis, until: float, observer: Observer) -> None:
+    def _one(self, nemesis: Nemesis, until: float, observer: Observer) -> bool:
+        """Inject a fault, undo it, and wait until every member has caught up. Returns whether that happened in time."""
         begin, what = self.load.now(), ""
         lasts_s = self._rng.uniform(*FAULT_S)
+        undone, recovered = None, None
         try:
-            with nemesis.begin(self.target, self._rng) as what:
-                self._tell_hook("begin", nemesis.name, what)
-                self._wait(min(until, self.load.now() + lasts_s), f"{nemesis.name}: {what}", observer)
-            self._tell_hook("end", nemesis.name, what)
-        except TROUBLE as error:
-            self.troubles.append(f"during {nemesis.name} ({what or 'at its begin'}): {error}")
-            self._guarded(f"heal after {nemesis.name}", self.target.heal)
-        self.faults.append(Fault(nemesis.name, what, begin, self.load.now()))
+            try:
+                with nemesis.begin(self.target, self._rng) as what:
+                    self._tell_hook("begin", nemesis.name, what)
+                    self._wait(min(until, self.load.now() + lasts_s), f"{nemesis.name}: {what}", observer)
+                self._tell_hook("end", nemesis.name, what)
+            except TROUBLE as error:
+                self.troubles.append(f"during {nemesis.name} ({what or 'at its begin'}): {error}")
+            undone = self.load.now()
+            self.say(f"{undone:5.0f} s  recovering from {nemesis.name}: {what}")
+            recovered = self._guarded(f"recover from {nemesis.name} ({what})", self.target.heal)
+        finally:  # Ctrl-C must not drop the fault from the report
+            self.faults.append(Fault(nemesis.name, what, begin, self.load.now(), undone, recovered))
+        return recovered
 
     def _tell_hook(self, phase: str, name: str, what: str) -> None:
         if self.plan.on_fault is not None:
@@ -163,11 +169,13 @@ class Run:
             before = now
         return load.now()
 
-    def _guarded(self, what: str, step: Callable[[], object]) -> None:
+    def _guarded(self, what: str, step: Callable[[], object]) -> bool:
         try:
             step()
         except TROUBLE as error:
             self.troubles.append(f"the cluster did not {what}: {error}")
+            return False
+        return True
 
     # ------------------------------------------------------------ the end
     def _read_everything(self) -> None:
@@ -214,7 +222,7 @@ class Run:
                 self.load.doubts, self.faults, dict(zip(target.addresses, target.names, strict=True))
             )
             checks.append(_check("failover", failover.PROMISE, noticed))
-        acked = results.linearizable_acknowledgements(operations)
+        acked = results.served_writes(operations)
         verdict = "refuted" if self.troubles or self.load.findings or noticed else answer_of(findings)
         return {
             "format": results.FORMAT, "id": plan.directory.name, "started": f"{started:%Y-%m-%dT%H:%M:%SZ}", "seed": plan.seed,

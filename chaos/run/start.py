@@ -47,6 +47,7 @@ class Wishes(NamedTuple):
     runs: Path
     command: str
     plain: bool = False
+    node_log: str = ""
 
 
 def start(wishes: Wishes) -> Answer:
@@ -106,7 +107,7 @@ def _attached(wishes: Wishes, nemeses: list[Nemesis]) -> tuple[Target | None, li
     target = (
         Containers(project, wishes.password, wishes.user)
         if kind == "compose"
-        else Attached(wishes.cluster.split(","), wishes.password, wishes.toxiproxy, wishes.user)
+        else Attached(wishes.cluster.split(","), wishes.password, wishes.toxiproxy, wishes.user, wishes.node_log)
     )
     able = [one for one in nemeses if one.needs in target.abilities]
     if nemeses and not able:

@@ -19,7 +19,6 @@ from chaos.toxiproxy.launch import start_server
 from chaos.toxiproxy.mesh import Mesh
 from chaos.trouble import FailingDisk, JumpingClock
 from chaos.workloads import EVENTUAL_DATABASE
-from raftkv.cli import probe
 from raftkv.cli.children import search_path
 from raftkv.cli.topology import LOOPBACK, free_layout
 from raftkv.config import Settings
@@ -93,7 +92,7 @@ class Target(Protocol):
         ...
 
     def heal(self) -> None:
-        """All faults end; returns when all serve. Raises AssertionError when they do not."""
+        """All faults end; returns when all serve and have caught up. Raises AssertionError when they do not."""
         ...
 
     def settle(self) -> None:
@@ -208,39 +207,50 @@ class Processes:
         with self.cluster.connect(place) as connection:
             return connection.ask(*words)
 
-    def replace(self) -> tuple[str, str]:
-        """A new member joins, and one that does not lead leaves: their names."""
+    # ------------------------------------------------------------ membership
+    def add(self, place: int | None = None, replaces: int | None = None) -> int:
+        """Start a node with an empty data directory and wait until it votes. Returns its place: by default a free one."""
         cluster = self.cluster
-        place = self.rng.choice(sorted(cluster.absent))
-        leader = self.leader()
+        if place is None:
+            place = self.rng.choice(sorted(cluster.absent))
+        process, member = cluster.processes[place], cluster.members[place]
+        if process is not None:  # a former member
+            cluster.kill(place)
+            shutil.rmtree(member.data)
         cluster.join(place)
-        member = cluster.members[place]
-        self._change("RAFT.ADD", member.node_id, f"{LOOPBACK}:{member.peer_port}")
-        wait_until(
-            lambda: probe.serves(member.client, password=self.password), "the new member serves", self.patience_s
-        )
-        leader = self.leader()
-        gone = self.rng.choice([one for one in cluster.running if one not in {leader, place}])
-        self._change("RAFT.REMOVE", self.names[gone])
-        cluster.absent.add(gone)
-        cluster.kill(gone)
-        shutil.rmtree(cluster.members[gone].data)
-        return self.names[place], self.names[gone]
+        words = ["RAFT.ADD", member.node_id, f"{LOOPBACK}:{member.peer_port}"]
+        if replaces is not None:
+            words += ["REPLACES", self.names[replaces]]
+        self._change(words, len(self.present))
+        if replaces is not None:
+            cluster.absent.add(replaces)
+        wait_until(self._all_vote, f"{member.node_id} is a voter", self.patience_s)
+        return place
 
-    def _change(self, *words: str) -> None:
-        """Of the members, as soon as the one before is over."""
+    def remove(self, place: int) -> None:
+        """Remove a member. Its process keeps running, so that clients go on trying to write to it."""
+        self._change(["RAFT.REMOVE", self.names[place]], len(self.present) - 1)
+        self.cluster.absent.add(place)
+
+    def _change(self, words: list[str], members: int) -> None:
+        """Repeat a membership change until it is acknowledged, or the leader counts so many ``members``."""
 
         def done() -> bool:
+            leader = self.leader()
+            status = self.cluster.status(leader) or {}
+            if status.get("members") == str(members) and status.get("changing") == "0":
+                return True
             try:
-                self.ask(self.leader(), *words)
+                self.ask(leader, *words)
             except RaftKVError as error:
-                if error.code not in {"TRYAGAIN", "CLUSTERDOWN"}:
+                if error.code not in {"TRYAGAIN", "CLUSTERDOWN", "UNKNOWN"}:
                     raise
                 return False
             return True
 
         wait_until(done, " ".join(words), self.patience_s)
 
+    # ------------------------------------------------------------ versions and power
     def restart(self, place: int, *, other: bool) -> None:
         """Tell a node to stop, and start it with the other version, or with this one again."""
         self.cluster.stop(place)
@@ -266,6 +276,12 @@ class Processes:
             self.cluster.resume(place)
         self.cluster.start_all()
         self.cluster.wait_ready(self.patience_s)
+        wait_until(self._all_vote, "every member is a voter", self.patience_s)
+
+    def _all_vote(self) -> bool:
+        """A new or repaired node serves reads as a learner, before it counts towards the majority."""
+        found = [self.cluster.status(place) or {} for place in self.present]
+        return all(one.get("voters") == str(len(found)) and one.get("changing") == "0" for one in found)
 
     def settle(self) -> None:
         self.cluster.wait_converged(self.patience_s)
