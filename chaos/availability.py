@@ -5,8 +5,11 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from chaos.history import Operation
+
+_READS: Final = frozenset({"read", "observe"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,19 +23,19 @@ class Tally:
     @classmethod
     def of(cls, operations: Sequence[Operation]) -> Tally:
         """Counts writes."""
-        writes = [one.outcome for one in operations if one.action != "read"]
+        writes = [one.outcome for one in operations if one.action not in _READS]
         return cls(writes.count("ok"), writes.count("fail"), writes.count("info"))
 
 
 def acknowledgements(operations: Sequence[Operation]) -> list[float]:
     """The moments at which writes were acknowledged, in order."""
-    return sorted(one.completed for one in operations if one.outcome == "ok" and one.action != "read")
+    return sorted(one.completed for one in operations if one.outcome == "ok" and one.action not in _READS)
 
 
 def first_acknowledged_s(operations: Sequence[Operation], since: float) -> float:
     """Seconds from ``since`` to the end of the first acknowledged write that began after it."""
     ends = [
-        one.completed for one in operations if one.outcome == "ok" and one.action != "read" and one.invoked >= since
+        one.completed for one in operations if one.outcome == "ok" and one.action not in _READS and one.invoked >= since
     ]
     return min(ends, default=float("inf")) - since
 

@@ -43,10 +43,13 @@ Model: TypeAlias = Literal[
     "tally",
     "cart",
     "latest",
+    "eventual-ttl",
+    "eventual-list",
+    "eventual-hash",
 ]
 Action: TypeAlias = Literal[
     "read", "write", "change", "add", "remove", "append", "replace", "prolong", "keep", "push", "pop", "transfer", "enter",
-    "leave", "take", "drain",
+    "leave", "take", "drain", "prepend", "clear", "observe", "expire", "persist",
 ]  # fmt: skip
 """register: read, write(value), change([old, new]) -> whether it was the old one. counter: read, add(amount) -> new value.
 list: read, append(value) -> new length. set: read, add(value). queue: push(value), pop -> value, drain -> values; read.

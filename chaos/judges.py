@@ -20,6 +20,7 @@ from typing import Final, Literal, TypeAlias
 
 from chaos.checker import OUT_OF_TIME, UndecidedError, Violation, check_key, observes, require_understood
 from chaos.convergence import check_cart, check_latest, check_tally
+from chaos.eventual_checks import check_hash, check_list, check_ttl
 from chaos.history import NEVER, Model, Operation
 from chaos.queues import check_queue
 from chaos.signatures import frozen
@@ -276,5 +277,8 @@ JUDGES: Final[dict[Model, tuple[str, Judge]]] = {
     "tally": ("all nodes come to the sum of all acknowledged increments", check_tally),
     "cart": ("all nodes come to the same: what was added, without what was removed", check_cart),
     "latest": ("all nodes come to the same value", check_latest),
+    "eventual-ttl": ("no TTL is lost, shortened or restored, on any replica", check_ttl),
+    "eventual-list": ("no element is lost, comes back or changes its order, on any replica", check_list),
+    "eventual-hash": ("no field or increment is lost and no replaced value comes back, on any replica", check_hash),
 }
 """What is promised of each kind of data, and who judges it."""

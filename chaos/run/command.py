@@ -28,7 +28,7 @@ def run(
         typer.Option("--nemesis", "-n", metavar="NAME,...", help="What is broken; see `raftkv chaos list`. Or all, none."),
     ] = "partition,kill",
     seconds: Annotated[float, typer.Option("--time", metavar="SECONDS", min=1, help="How long clients work.")] = 60.0,
-    concurrency: Annotated[int, typer.Option("--concurrency", min=1, max=90, help="Clients.")] = 20,
+    concurrency: Annotated[int, typer.Option("--concurrency", min=1, max=90, help="Clients; each workload gets at least one.")] = 20,
     plain: Annotated[
         bool,
         typer.Option("--plain", help="Use only redis-py clients, which never retry. Under kill-leader and kill-follower, also check that clients of surviving nodes get no unknown outcome."),

@@ -53,7 +53,7 @@ def catch_all(name: str, runs: Path) -> bool:
 
 def row(*cells: str) -> str:
     """Of the table."""
-    widths = (24, 10, 19, 7, 0)
+    widths = (24, 15, 19, 7, 0)
     return "".join(cell.ljust(width) for cell, width in zip(cells, widths, strict=True)).rstrip()
 
 

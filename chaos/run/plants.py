@@ -16,6 +16,7 @@ from __future__ import annotations
 import inspect
 import sys
 import time
+import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias
@@ -31,8 +32,10 @@ from raftkv.consensus.reads import Done, ReadIndex
 from raftkv.consensus.replication import Progress, Replication
 from raftkv.errors import NoLeaderError
 from raftkv.eventual import cells, contents, store
+from raftkv.eventual.capture import Capture
 from raftkv.eventual.cells import Cell, Numbers
-from raftkv.eventual.operations import Payload
+from raftkv.eventual.entries import Entry
+from raftkv.eventual.operations import Life, Operation, Payload
 from raftkv.eventual.stamps import REPLICA_BYTES, HybridClock, Stamp, Vector
 from raftkv.machine import machine
 from raftkv.machine.batch import Group
@@ -40,6 +43,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.sessions import Sessions
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import OK, Reply
+from raftkv.server.eventual.fence import WriteFence
 from raftkv.server.reads import gates
 from raftkv.server.writes import forward_protocol, forward_session
 
@@ -224,6 +228,38 @@ class _ForgetfulClock(HybridClock):
         return self.wall_ms()
 
 
+_update = contents.Hash.update
+_delete_at = contents.Elements.delete_at
+_life = Capture._life
+_longest = inspect.getattr_static(Entry, "at_ms").fget
+
+
+def _edit_clears_ttl(self: Capture, operation: Operation) -> Life | None:
+    if operation.parts and self.entry.deadlines:
+        return Life(list(self.entry.deadlines))
+    return _life(self, operation)
+
+
+def _pop_without_removing(self: contents.Hash, field: bytes, *default: Any) -> Any:
+    return self.get(field, *default)
+
+
+def _shortest(self: Entry) -> int:
+    return _longest(self) and min(at_ms for at_ms, _ in self.deadlines.values())
+
+
+def _append_at_head(self: contents.Elements, value: bytes) -> None:
+    self.appendleft(value)
+
+
+def _drop_one_in_fifty(self: contents.Hash, changes: Any) -> None:
+    _update(self, {field: value for field, value in changes.items() if not self or zlib.crc32(value) % 50})
+
+
+def _remove_and_drop_tail(self: contents.Elements, offsets: list[int]) -> None:
+    _delete_at(self, sorted({*offsets, len(self) - 1}) if offsets else offsets)
+
+
 PLANTS: Final[dict[str, Plant]] = {
     "syncs-later": Plant(
         "writes are acknowledged when they are written, and synced within a second", "NATS, etcd",
@@ -309,5 +345,40 @@ PLANTS: Final[dict[str, Plant]] = {
         "a node that starts again gives stamps that it has given before", "AntidoteDB",
         [(store, "HybridClock", _ForgetfulClock)],
         "latest", "kill-all", "latest", runs=3, seconds=6.0,
+    ),
+    "edit-clears-ttl": Plant(
+        "editing a container removes its TTL", "raftkv",
+        [(Capture, "_life", _edit_clears_ttl)],
+        "eventual-ttl", "none", "eventual-ttl", runs=3, seconds=2.0,
+    ),
+    "shortest-ttl-wins": Plant(
+        "of concurrent TTLs the shortest wins", "folklore",
+        [(Entry, "at_ms", property(_shortest))],
+        "eventual-ttl", "partition-halves", "eventual-ttl", runs=3, seconds=6.0,
+    ),
+    "lrem-loses-push": Plant(
+        "LREM also drops the element that was pushed last", "raftkv",
+        [(contents.Elements, "delete_at", _remove_and_drop_tail)],
+        "eventual-list", "none", "eventual-list", runs=3, seconds=2.0,
+    ),
+    "appends-at-head": Plant(
+        "RPUSH puts elements before the existing ones", "folklore",
+        [(contents.Elements, "append", _append_at_head)],
+        "eventual-list", "none", "eventual-list", runs=3, seconds=2.0,
+    ),
+    "drops-fields": Plant(
+        "one HSET in fifty is acknowledged and not applied", "folklore",
+        [(contents.Hash, "update", _drop_one_in_fifty)],
+        "eventual-hash", "none", "eventual-hash", runs=3, seconds=2.0,
+    ),
+    "keeps-deleted-fields": Plant(
+        "HDEL is acknowledged and the field stays", "folklore",
+        [(contents.Hash, "pop", _pop_without_removing)],
+        "eventual-hash", "none", "eventual-hash", runs=3, seconds=2.0,
+    ),
+    "removed-takes-writes": Plant(
+        "a removed member goes on acknowledging writes", "raftkv",
+        [(WriteFence, "refusal", lambda _self: None)],
+        "eventual-hash", "members", "eventual-hash", runs=3,
     ),
 }  # fmt: skip

@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, Final
 
 from chaos.availability import longest_between
-from chaos.clients import RefusedError
+from chaos.clients import DoubtError, RefusedError
 from chaos.cluster import wait_until
 from chaos.judges import Answer, Finding, answer_of, judge
 from chaos.load import PAUSE_S, Load
@@ -20,7 +20,7 @@ from chaos.run import failover, results
 from chaos.run.nemeses import Nemesis
 from chaos.run.observer import Observer
 from chaos.run.results import Fault
-from chaos.run.targets import Target
+from chaos.run.targets import CONVERGED_WITHIN_S, Target
 from chaos.workloads import READS, Workload
 from raftkv.errors import RaftKVError
 
@@ -33,7 +33,7 @@ TELL_S: Final = 1.0
 JUDGE_WITHIN_S: Final = 600.0
 
 Say = Callable[[str], None]
-TROUBLE: Final = (AssertionError, RaftKVError, OSError, TimeoutError)
+TROUBLE: Final = (AssertionError, RaftKVError, OSError, TimeoutError, RefusedError, DoubtError)
 """What a cluster that does not do as it should ends in."""
 
 
@@ -51,7 +51,7 @@ class Plan:
     command: str
     """Repeats the run."""
     pause_s: float = PAUSE_S
-    converged_within_s: float = 60.0
+    converged_within_s: float = CONVERGED_WITHIN_S
     """How long eventual databases may take to come to the same, when all is over."""
     writes_between: int = 20
     """At least so many are acknowledged before each fault, and after the last: to strike who is down already shows nothing."""
@@ -89,7 +89,7 @@ class Run:
         with Observer(self.target, load.now) as observer:
             try:
                 load.start()
-            except (RefusedError, *TROUBLE) as error:
+            except TROUBLE as error:
                 self.troubles.append(f"the cluster did not take the first writes: {error}")
             begun = load.now()
             try:
@@ -198,13 +198,11 @@ class Run:
         keys = sorted({(one.model, one.key) for one in self.load.recorder.operations() if READS[one.model].eventual})
 
         def same() -> bool:
-            return len({self._content(place, keys) for place in self.target.present}) == 1
+            first, *others = (self.load.peek(self.target.addresses[place], keys) for place in self.target.present)
+            settled = not any(one in READS[model].transient for (model, _), one in zip(keys, first, strict=True))
+            return settled and all(one == first for one in others)
 
         wait_until(same, "all nodes hold the same", self.plan.converged_within_s)
-
-    def _content(self, place: int, keys: Sequence[tuple[Any, str]]) -> str:
-        """What a node has at these keys, in one text."""
-        return json.dumps(self.load.peek(self.target.addresses[place], keys))
 
     def _results(
         self, findings: list[Finding], started: datetime, load: tuple[float, float], healed: float

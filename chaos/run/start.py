@@ -67,7 +67,7 @@ def start(wishes: Wishes) -> Answer:
         target = attached or _processes(wishes, nemeses, seed, directory / "nodes")
         try:
             plan = Plan(
-                workloads, nemeses, wishes.seconds, wishes.clients, seed, directory, command,
+                workloads, nemeses, wishes.seconds, max(wishes.clients, len(workloads)), seed, directory, command,
                 on_fault=hook(wishes.on_fault) if wishes.on_fault else None, plain=wishes.plain,
             )  # fmt: skip
             answer = Run(plan, target, say).go()

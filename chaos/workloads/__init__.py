@@ -7,7 +7,17 @@ from typing import Final
 from chaos.clients import text_of
 from chaos.history import Model
 from chaos.workloads.base import EVENTUAL_DATABASE, Reading, Session, Workload, members, number, texts
-from chaos.workloads.eventual import Cart, Latest, Tally
+from chaos.workloads.eventual import (
+    SHORT,
+    Cart,
+    EventualHash,
+    EventualList,
+    EventualTtl,
+    Latest,
+    Tally,
+    deadline,
+    fields,
+)
 from chaos.workloads.linearizable import (
     ACCOUNTS,
     BLOCK_KEYS,
@@ -32,6 +42,7 @@ WORKLOADS: Final[dict[str, type[Workload]]] = {
     one.name: one
     for one in (
         Register, Append, Set, Counter, Queue, Bank, Lock, Ids, Expiry, Retries, Pipelines, Blocks, Mixed, Tally, Cart, Latest,
+        EventualTtl, EventualList, EventualHash,
     )
 }  # fmt: skip
 
@@ -49,6 +60,9 @@ READS: Final[dict[Model, Reading]] = {
     "tally": Reading(lambda key: ("GET", key), number, eventual=True),
     "cart": Reading(lambda key: ("SMEMBERS", key), members, eventual=True),
     "latest": Reading(lambda key: ("GET", key), text_of, eventual=True),
+    "eventual-ttl": Reading(lambda key: ("PEXPIRETIME", key), deadline, eventual=True, transient=(SHORT,)),
+    "eventual-list": Reading(lambda key: ("LRANGE", key, "0", "-1"), texts, eventual=True),
+    "eventual-hash": Reading(lambda key: ("HGETALL", key), fields, eventual=True),
 }
 """By model."""
 

@@ -51,7 +51,7 @@ class Session:
             self.findings.append(f"client {self.number}, {action} {key}: {error!r}")
         else:
             call.ok(result)
-            if action != "read":
+            if action not in {"read", "observe"}:
                 self.count()
             return result
         return None
@@ -101,6 +101,8 @@ class Reading(NamedTuple):
     words: Callable[[str], Words]
     shape: Callable[[Any], Any]
     eventual: bool = False
+    transient: tuple[Any, ...] = ()
+    """Results that change without a write, as of a key about to expire. The final reads wait until they are gone."""
 
     def read(self, session: Session, model: Model, key: str) -> None:
         """Record it as a read."""

@@ -2,12 +2,36 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final
 
-from chaos.workloads.base import Workload, done
+from chaos.clients import Words, text_of
+from chaos.history import Action, Model
+from chaos.workloads.base import Session, Workload, done, texts
 
 ELEMENTS: Final = 150
 """A client goes on to its next cart after so many."""
+GENERATION_S: Final = 2.0
+"""Keys are retired as time passes, so that later writes cannot cover up what a fault did to them."""
+MOVE_SHARE: Final = 0.02
+"""Share of the steps before which a client moves to the next node, so that new and removed members get writes too."""
+MISSING: Final = -2
+NO_TTL: Final = -1
+SHORT: Final = 0
+"""Recorded in place of the deadline of a key that is about to expire."""
+SHORT_MS: Final = 1000
+DISTANT_MS: Final = 4_102_444_800_000
+"""The year 2100. Deadlines from here on are never reached."""
+
+
+def deadline(reply: Any) -> int:
+    """Return the reply of PEXPIRETIME as it is recorded."""
+    return SHORT if 0 <= int(reply) < DISTANT_MS else int(reply)
+
+
+def fields(reply: Any) -> dict[str | None, str | None]:
+    """Return the reply of HGETALL as text."""
+    return {text_of(field): text_of(value) for field, value in reply.items()}
 
 
 class Tally(Workload):
@@ -50,3 +74,127 @@ class Latest(Workload):
     def step(self) -> None:
         key, value = f"{self.prefix}latest:{self.rng.randrange(20)}", self.fresh()
         self.session.ask("latest", "write", key, value, ("SET", key, value), done)
+
+
+class _Contended(Workload):
+    """Clients on different nodes work on the same few keys, and move from node to node."""
+
+    eventual = True
+    plain_only = True
+    model: Model
+
+    def step(self) -> None:
+        session = self.session
+        if self.rng.random() < MOVE_SHARE:
+            session.client.close()  # the next step connects to the next node
+            return
+        generation = max(int(session.recorder.now() / GENERATION_S) - self.rng.randrange(3), 0)
+        slot = self.rng.randrange(max(session.clients, 8))
+        self.work(f"{self.prefix}{self.name}:{generation}:{slot}", slot)
+
+    def work(self, key: str, slot: int) -> None:
+        """Run one operation. Rare and destructive commands are confined to some slots, to keep the others strict."""
+        raise NotImplementedError
+
+    def transact(
+        self, action: Action, key: str, argument: Any, commands: list[Words], shape: Callable[[Any], Any]
+    ) -> Any:
+        """Run commands in MULTI/EXEC, and record the reply to the first."""
+        client = self.session.client
+        return self.session.do(self.model, action, key, argument, lambda: shape(client.batch(commands, atomic=True)[0]))
+
+
+class EventualHash(_Contended):
+    """Shared fields, fields that are written once, and counters."""
+
+    name = model = "eventual-hash"
+    about = "eventual hashes: no acknowledged field or increment is lost, and no replaced value comes back"
+
+    def work(self, key: str, slot: int) -> None:
+        choice, value, field = self.rng.random(), self.fresh(), f"f{self.rng.randrange(4)}"
+        if choice < 0.02 and slot % 4 == 0:
+            self.transact("clear", key, None, [("HGETALL", key), ("DEL", key)], fields)
+        elif choice < 0.35:
+            self.transact("write", key, [field, value], [("HGET", key, field), ("HSET", key, field, value)], text_of)
+        elif choice < 0.55:
+            self.transact("remove", key, field, [("HGET", key, field), ("HDEL", key, field)], text_of)
+        elif choice < 0.8:
+            self.session.ask(self.model, "write", key, [value, value], ("HSET", key, value, value), done)
+        else:
+            amount = self.rng.randint(1, 5)
+            self.session.ask(self.model, "add", key, ["count", amount], ("HINCRBY", key, "count", str(amount)), done)
+
+
+class EventualList(_Contended):
+    """Pushes and pops at both ends, and removals by value."""
+
+    name = model = "eventual-list"
+    about = "eventual lists: no acknowledged element is lost, comes back or changes its order"
+
+    def work(self, key: str, slot: int) -> None:
+        ask, choice = self.session.ask, self.rng.random()
+        values = [self.fresh() for _ in range(self.rng.randint(1, 3))]
+        action: Action
+        action, push, pop, end = ("append", "RPUSH", "RPOP", "-1")
+        if self.rng.random() < 0.5:
+            action, push, pop, end = ("prepend", "LPUSH", "LPOP", "0")
+        if choice < 0.02 and slot % 4 == 0:
+            self.transact("clear", key, None, [("LRANGE", key, "0", "-1"), ("DEL", key)], texts)
+        elif choice < 0.25:
+            self.transact(action, key, values, [("LINDEX", key, end), (push, key, *values)], text_of)
+        elif choice < 0.5:
+            ask(self.model, action, key, values, (push, key, *values), done)
+        elif choice < 0.85:
+            ask(self.model, "pop", key, None, (pop, key), text_of)
+        elif seen := ask(self.model, "observe", key, None, ("LRANGE", key, "0", "19"), texts):
+            self._remove(key, self.rng.choice(seen), values[0])
+
+    def _remove(self, key: str, old: str, new: str) -> None:
+        remove = ("LREM", key, "0", old)
+        if self.rng.random() < 0.5:
+            self.session.ask(self.model, "remove", key, old, remove, int)
+        else:
+            batch, commands = self.session.client.batch, [("RPUSH", key, new), remove]
+            self.session.do(self.model, "replace", key, [new, old], lambda: int(batch(commands, atomic=True)[1]))
+
+
+class EventualTtl(_Contended):
+    """Deadlines change while other nodes edit the value. Some keys expire during the run unless they are extended."""
+
+    name = model = "eventual-ttl"
+    about = "eventual TTLs: edits keep a TTL, the longest concurrent one wins, and keys expire"
+
+    def __init__(self, session: Session) -> None:
+        super().__init__(session)
+        self._short = ""
+
+    def work(self, key: str, slot: int) -> None:
+        choice, kind = self.rng.random(), self.rng.randrange(5)
+        key = f"{key}:{kind}"
+        if choice < 0.01:
+            self._short = key = f"{self.prefix}{self.name}:short:{self.fresh()}"
+            self.transact("write", key, SHORT_MS, [*self._edit(key, kind), ("PEXPIRE", key, str(SHORT_MS))], done)
+        elif choice < 0.02 and self._short:
+            self._expire(self._short)
+        elif choice < 0.07 and slot % 4 == 0:
+            self.transact("persist", key, None, [("PEXPIRETIME", key), ("PERSIST", key)], deadline)
+        elif choice < 0.35:
+            self._expire(key)
+        else:
+            self.transact("write", key, 0, self._edit(key, kind), done)
+
+    def _expire(self, key: str) -> None:
+        at = DISTANT_MS + self.rng.randrange(10**10)
+        self.transact("expire", key, at, [("PEXPIRETIME", key), ("PEXPIREAT", key, str(at))], deadline)
+
+    def _edit(self, key: str, kind: int) -> list[Words]:
+        """Return commands that replace elements without ever emptying the key."""
+        new, old = self.rng.sample("abcd", 2)
+        edits: list[list[Words]] = [
+            [("HSET", key, new, "1"), ("HDEL", key, old)],
+            [("SADD", key, new), ("SREM", key, old)],
+            [("ZADD", key, "1", new), ("ZREM", key, old)],
+            [("RPUSH", key, new), ("LTRIM", key, "-2", "-1")],
+            [("INCRBY", key, "1")],
+        ]
+        return edits[kind]

@@ -1,0 +1,13 @@
+"""Checkers for TTLs, lists and hashes in eventual databases. They also find losses on which all replicas agree.
+
+A history does not say which writes a node had received. So a write that replaces or removes something reads it in the
+same transaction, and its reply proves what is gone. An operation of unknown outcome may have replaced anything.
+"""
+
+from __future__ import annotations
+
+from chaos.eventual_checks.hashes import check_hash
+from chaos.eventual_checks.lists import check_list
+from chaos.eventual_checks.ttls import check_ttl
+
+__all__ = ["check_hash", "check_list", "check_ttl"]

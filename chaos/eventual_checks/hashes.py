@@ -1,0 +1,70 @@
+"""Checks a hash of an eventual database.
+
+Actions: ``write([field, value])`` and ``remove(field)`` return the field's previous value, ``clear`` returns the hash
+that it deleted, and ``add([field, amount])`` increments a field that is never written.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from chaos.checker import Violation
+from chaos.eventual_checks.replicas import Register, Write, divergence, final_reads
+from chaos.history import Operation
+
+
+def check_hash(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
+    """Yield lost fields and increments, and values that came back. Raises UndecidedError without final reads."""
+    reads = final_reads(history)
+    yield from divergence(key, reads)
+    read = reads[0]
+    writes: defaultdict[str, list[Write]] = defaultdict(list)
+    increments: defaultdict[str, list[Operation]] = defaultdict(list)
+    clears = []
+    for one in history:
+        if one.outcome == "fail":
+            continue
+        previous = one.result if one.outcome == "ok" else None
+        if one.action == "write":
+            writes[one.argument[0]].append(Write(one, one.argument[1], previous))
+        elif one.action == "remove":
+            writes[one.argument].append(Write(one, None, previous))
+        elif one.action == "add":
+            increments[one.argument[0]].append(one)
+        elif one.action == "clear":
+            clears.append(one)
+    for field in sorted({*writes, *increments, *read.result}):
+        if field in increments:
+            yield from _check_counter(key, field, increments[field], clears, read)
+        else:
+            deletions = [Write(one, None, one.result.get(field) if one.outcome == "ok" else None) for one in clears]
+            yield from _check_field(key, field, Register([*writes[field], *deletions]), read)
+
+
+def _check_field(key: str, field: str, register: Register, read: Operation) -> Iterator[Violation]:
+    value = read.result.get(field)
+    if value is None:
+        lost = next(register.survivors(lambda _shown, _value: True), None)
+        if lost is None and not any(one.value is None for one in register.writes):
+            lost = next((one for one in register.writes if one.operation.outcome == "ok"), None)
+        if lost is not None:
+            yield Violation(key, f"field {field!r} was acknowledged and is missing", (lost.operation, read))
+    elif value in register.replaced:
+        reason = f"field {field!r} has the value {value!r} again, which was replaced or deleted"
+        yield Violation(key, reason, (register.replaced[value], read))
+    elif not any(one.value == value for one in register.writes):
+        yield Violation(key, f"field {field!r} has the value {value!r}, which was never written", (read,))
+
+
+def _check_counter(
+    key: str, field: str, increments: Sequence[Operation], clears: Sequence[Operation], read: Operation
+) -> Iterator[Violation]:
+    """Increments are positive. Each DEL subtracts what it saw, and two may have seen the same increments."""
+    deleted = [int(one.result.get(field, 0)) for one in clears if one.outcome == "ok"]
+    acknowledged = sum(one.argument[1] for one in increments if one.outcome == "ok")
+    low = max(acknowledged - sum(deleted), 0) if len(deleted) == len(clears) else 0
+    high = sum(one.argument[1] for one in increments) - max(deleted, default=0)
+    value = read.result.get(field, "0")
+    if not (value.isdecimal() and low <= int(value) <= high):
+        yield Violation(key, f"counter {field!r} is {value!r}; its increments allow {low} to {high}", (read,))

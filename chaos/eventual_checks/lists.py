@@ -1,0 +1,88 @@
+"""Checks a list of an eventual database, whose elements are unique.
+
+Actions: ``append(values)`` and ``prepend(values)`` return the element that was at that end, if they looked. ``pop``
+returns an element, ``remove(value)`` a count, ``replace([new, old])`` appends one and removes the other and returns that
+count, ``clear`` returns the list that it deleted, and ``observe`` is a read that may be stale.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+
+from chaos.checker import Violation
+from chaos.eventual_checks.replicas import divergence, final_reads
+from chaos.history import Operation
+
+
+def check_list(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
+    """Yield elements that are lost, back, repeated or out of order. Raises UndecidedError without final reads."""
+    reads = final_reads(history)
+    yield from divergence(key, reads)
+    read = reads[0]
+    possible = [one for one in history if one.outcome != "fail"]
+    pushed = {value: one for one in possible for value in _pushed(one)}
+    removed = {value: one for one in possible if one.outcome == "ok" for value in _removed(one)}
+    position: dict[str, int] = {}
+    for index, value in enumerate(read.result):
+        if position.setdefault(value, index) != index:
+            yield Violation(key, f"{value!r} is in the list twice", (read,))
+        elif value not in pushed:
+            yield Violation(key, f"{value!r} is in the list, but was never pushed", (read,))
+        elif value in removed:
+            yield Violation(key, f"{value!r} was removed and is back", (removed[value], read))
+    missing = {value: one for value, one in pushed.items() if one.outcome == "ok" and value not in position}
+    yield from _check_missing(
+        key, {value: one for value, one in missing.items() if value not in removed}, possible, read
+    )
+    for one in possible:
+        for first, second in pairwise(value for value in _order(one) if value in position):
+            if position[first] > position[second]:
+                yield Violation(key, f"{first!r} was before {second!r} and is now after it", (one, read))
+                break
+
+
+def _check_missing(
+    key: str, missing: dict[str, Operation], history: Sequence[Operation], read: Operation
+) -> Iterator[Violation]:
+    """Only removals of unknown outcome can explain these elements: a pop one of them, a DEL all."""
+    unknown = [one for one in history if one.outcome == "info"]
+    if any(one.action == "clear" for one in unknown):
+        return
+    named = {_target(one) for one in unknown}
+    lost = [value for value in missing if value not in named]
+    pops = sum(one.action == "pop" for one in unknown)
+    if len(lost) > pops:
+        reason = (
+            f"{len(lost)} acknowledged elements are missing, such as {lost[0]!r}; {pops} pops have an unknown outcome"
+        )
+        yield Violation(key, reason, (missing[lost[0]], read))
+
+
+def _pushed(one: Operation) -> Sequence[str]:
+    if one.action in {"append", "prepend"}:
+        return list(one.argument)
+    return one.argument[:1] if one.action == "replace" else ()
+
+
+def _target(one: Operation) -> str | None:
+    """Return the element that an LREM names."""
+    return one.argument if one.action == "remove" else one.argument[1] if one.action == "replace" else None
+
+
+def _removed(one: Operation) -> Sequence[str]:
+    if one.action == "clear":
+        return list(one.result)
+    value = one.result if one.action == "pop" else _target(one) if one.result else None
+    return () if value is None else (value,)
+
+
+def _order(one: Operation) -> Sequence[str]:
+    """Return elements in an order that the operation proves. An element never moves, so it holds on every replica."""
+    reply = one.result if one.outcome == "ok" else None
+    if one.action in {"observe", "clear"}:
+        return reply or ()
+    end = [] if reply is None else [reply]
+    if one.action == "append":
+        return [*end, *one.argument]
+    return [*reversed(one.argument), *end] if one.action == "prepend" else ()

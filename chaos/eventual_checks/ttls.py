@@ -1,0 +1,79 @@
+"""Checks the TTL of a key in an eventual database. Deadlines are absolute, so the nodes' clocks do not matter.
+
+Actions: ``write(ms)`` edits elements or increments, and sets a short TTL unless ``ms`` is 0; ``expire(deadline)`` and
+``persist`` return the previous PEXPIRETIME; ``read`` returns PEXPIRETIME, or SHORT for a short TTL. Keys are never
+deleted, and a key with a short TTL is written once.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from operator import ge
+from typing import Final
+
+from chaos.checker import UndecidedError, Violation
+from chaos.eventual_checks.replicas import Register, Write, divergence, final_reads
+from chaos.history import Operation
+from chaos.workloads.eventual import MISSING, NO_TTL, SHORT
+
+SKEW_S: Final = 75.0
+"""How long a key may outlive its short TTL: the clock nemesis moves a node's clock by up to a minute."""
+
+
+def check_ttl(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
+    """Yield TTLs that were lost, shortened or restored, and lost keys. Raises UndecidedError without final reads."""
+    reads = final_reads(history)
+    edits = [one for one in history if one.action == "write" and one.outcome != "fail"]
+    short = [one for one in edits if one.argument]
+    register = Register(_deadlines(history))
+    acknowledged = [one.operation for one in register.writes if one.operation.outcome == "ok"]
+    pending = next((one for one in reads if one.result == SHORT), None)
+    if pending is not None and short and not acknowledged:
+        due = max(one.completed + one.argument / 1000 for one in short)
+        if pending.invoked <= due + SKEW_S:
+            raise UndecidedError("the key was read before it had to expire")
+        yield Violation(key, "the key has outlived its TTL", (*short, pending))
+        return
+    yield from divergence(key, reads)
+    read = reads[0]
+    if read.result == MISSING:
+        kept = acknowledged or [one for one in edits if one.outcome == "ok" and not short]
+        if kept:
+            yield Violation(key, "the key is missing, although it was not due to expire", (kept[-1], read))
+    elif not edits:
+        yield Violation(key, "the key exists, but was never written", (read,))
+    elif read.result == NO_TTL:
+        expiring = acknowledged or [one for one in short if one.outcome == "ok"]
+        if expiring and not any(one.value == math.inf for one in register.writes):
+            yield Violation(key, "the TTL was lost: the key has none and was never persisted", (expiring[-1], read))
+    else:
+        yield from _check_deadline(key, register, read)
+
+
+def _check_deadline(key: str, register: Register, read: Operation) -> Iterator[Violation]:
+    if read.result in register.replaced:
+        yield Violation(key, f"the replaced deadline {read.result} is back", (register.replaced[read.result], read))
+    elif not any(one.value == read.result for one in register.writes):
+        yield Violation(key, f"the TTL is wrong: no EXPIRE set the deadline {read.result}", (read,))
+    else:
+        longer = next((one for one in register.survivors(ge) if one.value > read.result), None)  # type: ignore[operator, unused-ignore]  # deadlines are numbers
+        if longer is not None:
+            reason = f"the TTL was shortened: the deadline {read.result} won over a longer one that nothing replaced"
+            yield Violation(key, reason, (longer.operation, read))
+
+
+def _deadlines(history: Sequence[Operation]) -> list[Write]:
+    """Return the operations that set a deadline or may have. PERSIST sets an infinite one."""
+    persisted = any(one.action == "persist" and one.outcome != "fail" for one in history)
+    found = []
+    for one in history:
+        if one.action not in {"expire", "persist"} or one.outcome == "fail":
+            continue
+        previous = one.result if one.outcome == "ok" else None
+        if previous == MISSING or (previous == NO_TTL and one.action == "persist"):
+            continue  # the command did nothing
+        if previous == NO_TTL:
+            previous = math.inf if persisted else None
+        found.append(Write(one, one.argument if one.action == "expire" else math.inf, previous))
+    return found
