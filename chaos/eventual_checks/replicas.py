@@ -32,7 +32,7 @@ class Write(NamedTuple):
     """A write to a multi-value register (a field, a deadline) that was acknowledged or may have happened."""
 
     operation: Operation
-    value: Hashable
+    value: Any
     """None for a deletion."""
     previous: Hashable
     """The value that its node showed just before; None if there was none, or if the outcome is unknown."""

@@ -17,6 +17,8 @@ from chaos.eventual_checks.replicas import Register, Write, divergence, final_re
 from chaos.history import Operation
 from chaos.workloads.eventual import MISSING, NO_TTL, SHORT
 
+FOREVER: Final = 1 << 63
+"""The deadline that PERSIST sets."""
 SKEW_S: Final = 75.0
 """How long a key may outlive its short TTL: the clock nemesis moves a node's clock by up to a minute."""
 
@@ -45,7 +47,7 @@ def check_ttl(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
         yield Violation(key, "the key exists, but was never written", (read,))
     elif read.result == NO_TTL:
         expiring = acknowledged or [one for one in short if one.outcome == "ok"]
-        if expiring and not any(one.value == math.inf for one in register.writes):
+        if expiring and not any(one.value == FOREVER for one in register.writes):
             yield Violation(key, "the TTL was lost: the key has none and was never persisted", (expiring[-1], read))
     else:
         yield from _check_deadline(key, register, read)
@@ -57,14 +59,14 @@ def _check_deadline(key: str, register: Register, read: Operation) -> Iterator[V
     elif not any(one.value == read.result for one in register.writes):
         yield Violation(key, f"the TTL is wrong: no EXPIRE set the deadline {read.result}", (read,))
     else:
-        longer = next((one for one in register.survivors(ge) if one.value > read.result), None)  # type: ignore[operator, unused-ignore]  # deadlines are numbers
+        longer = next((one for one in register.survivors(ge) if one.value > read.result), None)
         if longer is not None:
             reason = f"the TTL was shortened: the deadline {read.result} won over a longer one that nothing replaced"
             yield Violation(key, reason, (longer.operation, read))
 
 
 def _deadlines(history: Sequence[Operation]) -> list[Write]:
-    """Return the operations that set a deadline or may have. PERSIST sets an infinite one."""
+    """Return the operations that set a deadline or may have."""
     persisted = any(one.action == "persist" and one.outcome != "fail" for one in history)
     found = []
     for one in history:
@@ -73,7 +75,7 @@ def _deadlines(history: Sequence[Operation]) -> list[Write]:
         previous = one.result if one.outcome == "ok" else None
         if previous == MISSING or (previous == NO_TTL and one.action == "persist"):
             continue  # the command did nothing
-        if previous == NO_TTL:
+        if previous == NO_TTL:  # the node may have received a PERSIST, but this does not prove it
             previous = math.inf if persisted else None
-        found.append(Write(one, one.argument if one.action == "expire" else math.inf, previous))
+        found.append(Write(one, one.argument if one.action == "expire" else FOREVER, previous))
     return found

@@ -1,0 +1,59 @@
+"""The checkers of the eventual workloads reject losses, allow unknown outcomes, and never pass what they did not read."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.history import Recorder, load
+from chaos.judges import judge
+
+UNKNOWN = object()
+TTL, LIST, HASH = "eventual-ttl", "eventual-list", "eventual-hash"
+EDIT = ("write", 0, None)
+PUSH = ("append", ["a", "b"], None)
+SET = ("write", ["f", "1"], None)
+CASES = [
+    # model, operations, a valid final value, an invalid one, the reason
+    (TTL, [EDIT, ("expire", 50, -1), EDIT], 50, -1, "TTL was lost"),
+    (TTL, [EDIT, ("expire", 50, -1), ("expire", 20, -1)], 50, 20, "shortened"),
+    (TTL, [EDIT, ("expire", 90, -1), ("expire", 50, 90), ("expire", 20, 90)], 50, 20, "shortened"),
+    (TTL, [EDIT, ("expire", 50, -1), ("expire", 20, 50)], 20, 50, "is back"),
+    (TTL, [EDIT, ("expire", 50, -1), ("expire", 20, UNKNOWN)], 20, 30, "no EXPIRE set"),
+    (TTL, [EDIT, ("expire", 50, -1), ("persist", None, 50), ("expire", 70, 50)], -1, 70, "shortened"),
+    (TTL, [("write", 1000, None), ("expire", 50, 0)], 50, -2, "key is missing"),
+    (TTL, [("write", 1000, None)], -2, -1, "TTL was lost"),
+    (LIST, [PUSH], ["a", "b"], ["b", "a"], "is now after it"),
+    (LIST, [PUSH, ("append", ["c"], "b")], ["a", "b", "c"], ["c", "a", "b"], "is now after it"),
+    (LIST, [PUSH, ("pop", None, "a")], ["b"], ["a", "b"], "is back"),
+    (LIST, [PUSH, ("pop", None, UNKNOWN)], ["b"], [], "missing"),
+    (LIST, [PUSH, ("replace", ["c", "a"], 1)], ["b", "c"], ["b"], "missing"),
+    (LIST, [PUSH, ("clear", None, UNKNOWN)], [], ["a", "a"], "twice"),
+    (HASH, [SET], {"f": "1"}, {}, "missing"),
+    (HASH, [SET, ("write", ["f", "2"], "1")], {"f": "2"}, {"f": "1"}, "replaced or deleted"),
+    (HASH, [SET, ("write", ["f", "2"], "1"), ("remove", "f", "1")], {"f": "2"}, {}, "missing"),
+    (HASH, [SET, ("clear", None, {"f": "1"})], {}, {"f": "1"}, "replaced or deleted"),
+    (HASH, [SET, ("remove", "f", UNKNOWN)], {}, {"f": "9"}, "never written"),
+    (HASH, [("add", ["n", 2], None), ("add", ["n", 3], UNKNOWN)], {"n": "5"}, {}, "allow 2 to 5"),
+]
+
+
+@pytest.mark.parametrize(("model", "operations", "valid", "invalid", "reason"), CASES)
+def test_a_saved_history_is_checked(model, operations, valid, invalid, reason, tmp_path):
+    def check(*finals):
+        recorder = Recorder(tmp_path / "history.jsonl")
+        steps = [*operations, *(("read", None, one) for one in finals)]
+        for process, (action, argument, reply) in enumerate(steps):
+            call = recorder.invoke(process, model, action, "k", argument)
+            if reply is UNKNOWN:
+                call.info("timeout")
+            else:
+                call.ok(reply)
+        recorder.close()
+        (finding,) = judge(load(tmp_path / "history.jsonl"))
+        return finding
+
+    assert check(valid, valid).answer == "ok"
+    assert reason in check(invalid, invalid).violations[0].reason
+    assert "replicas differ" in check(valid, invalid).violations[0].reason
+    assert check().answer == "unknown"
+    assert check(valid, UNKNOWN).answer == "unknown"
