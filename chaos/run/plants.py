@@ -43,7 +43,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.sessions import Sessions
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import OK, Reply
-from raftkv.server.eventual.fence import WriteFence
+from raftkv.server.eventual import fence
 from raftkv.server.reads import gates
 from raftkv.server.writes import forward_protocol, forward_session
 
@@ -378,7 +378,7 @@ PLANTS: Final[dict[str, Plant]] = {
     ),
     "removed-takes-writes": Plant(
         "a removed member goes on acknowledging writes", "raftkv",
-        [(WriteFence, "refusal", lambda _self: None)],
+        [(fence.WriteFence, "refusal", lambda _self: None)],
         "eventual-hash", "members", "eventual-hash", runs=3,
     ),
 }  # fmt: skip
