@@ -138,7 +138,7 @@ RECORDS = [{"id": 1000 + at, "name": f"item {at}", "price": at / 4, "tags": ["ne
 
 def test_a_long_document_is_changed_without_a_copy(node):
     node.store("k", RECORDS)
-    node("JSON.GET k $[0].id")  # the first path imports the JSONPath parser
+    node("JSON.GET k [0].id")  # the first such path imports the JSONPath parser
     tracemalloc.start()
     replies = node.apply("JSON.SET k $[800].id 7", "JSON.ARRPOP k [3].tags", "JSON.MSET k [1].id 1 k [2].id 2")
     peak = tracemalloc.get_traced_memory()[1]
