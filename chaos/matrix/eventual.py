@@ -17,6 +17,7 @@ from raftkv.errors import RaftKVError
 from raftkv.eventual.operations import Told
 from raftkv.eventual.runner import EventualRunner
 from raftkv.eventual.saved import entry_of
+from raftkv.offline.eventual import TERM
 from raftkv.server.eventual import Saved, open_saved
 
 DIRECTORY: Final = "data"
@@ -25,7 +26,6 @@ WRITES: Final = 40
 LOG_BYTES: Final = 6000
 SETTINGS: Final = Settings(node_id="n1", eventual=(DATABASE,), eventual_fsync="always", segment_bytes=1 << 20)
 NOW_MS: Final = 1_700_000_000_000
-TERM: Final = 1
 
 
 class _Writer(ForkedWriter):

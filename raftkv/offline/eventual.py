@@ -17,7 +17,9 @@ from raftkv.eventual.store import Store
 LOG: Final = "eventual-log"
 """Where it is, a node has such databases."""
 SNAPSHOTS: Final = "eventual-snapshots"
-RESTORED: Final = SnapshotMeta(2, 1, b"")
+TERM: Final = 1
+"""Of every entry: this log has no elections."""
+RESTORED: Final = SnapshotMeta(2, TERM, b"")
 """A restored log begins after entry 1, so that :func:`recover` notices when its snapshot is damaged or missing."""
 
 
@@ -37,6 +39,11 @@ def recover(store: Store, place: Path, options: LogOptions, files: Files | None)
             )
         for index in range(max(covered + 1, log.first_index), log.last_index + 1):
             replay(store, log.entry(index)[0])
+        if log.last_index < covered:
+            # A power cut took entries that the snapshot has. A new entry with such an index would never be replayed.
+            log.clear()
+            log.append(covered, TERM, entry_of([], store.format))
+            log.sync()
     except BaseException:
         log.close()
         raise

@@ -20,10 +20,9 @@ from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.stamps import REPLICA_BYTES
 from raftkv.eventual.states import rows_of
 from raftkv.eventual.store import Store
-from raftkv.offline.eventual import LOG, SNAPSHOTS, recover
+from raftkv.offline.eventual import LOG, SNAPSHOTS, TERM, recover
 from raftkv.server.telemetry import internal_errors, logs
 
-TERM: Final = 1
 SALT_BYTES: Final = 8
 KEY_BYTES_LOGGED: Final = 256
 _log: Final = logs.get_logger("raftkv.server")

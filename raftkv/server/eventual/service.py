@@ -39,10 +39,11 @@ from raftkv.machine.answers import Answered, Apart
 from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, commands_in
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.modes import modes_group
+from raftkv.offline.eventual import TERM
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.clients import LOCAL, Accounting, GroupTicket, Singles, Ticket, answer_apart
-from raftkv.server.eventual.disk import TERM, Saved
+from raftkv.server.eventual.disk import Saved
 from raftkv.server.eventual.eviction import Evictor
 from raftkv.server.eventual.fence import WriteFence
 from raftkv.server.memory import Budget
