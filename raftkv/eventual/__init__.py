@@ -13,6 +13,7 @@ From the ground up:
 * ``operations``: what travels and is logged;
 * ``entries``, ``view``, ``store``: all of it by key, as the commands see it;
 * ``capture``, ``usual``: from what a command has changed to an operation;
+* ``digests``, ``recency``, ``garbage``: what keeps the cost of a change independent of the size of a value;
 * ``quarantine``: keys that an unexpected exception has made unusable on this node;
 * ``chunks``, ``merging``: a full sync in bounded steps, at the sender and at the receiver;
 * ``retention``: when expired keys and tombstones are removed, also while a member is absent;

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from raftkv.eventual import figures
 from raftkv.eventual.cells import Cell
-from raftkv.eventual.contents import PLAIN, TEXT, Content, made_of
+from raftkv.eventual.contents import LARGE, PLAIN, TEXT, Content, made_of
 from raftkv.eventual.entries import Entry
 from raftkv.eventual.operations import (
     BIRTH,
@@ -47,6 +47,8 @@ class Capture:
         """The string that was added to."""
         self.at_ms = entry.at_ms
         """The deadline before the change."""
+        self.replaces_large = False
+        """A new container takes the place of a large one of its kind, whose writes are wiped and not named."""
         self.content = self._content()
         self.created = self.content is not None and self.content is not entry.contents.get(self.content.kind)
         self.emptied = not written and any(one.touched and not one.alive for one in entry.contents.values())
@@ -66,9 +68,12 @@ class Capture:
         made = made_of(value, self.view.home, self.key)
         former = contents.get(made.kind)
         if former is not None:
-            for element, cell in former.cells():
-                made.marks[element] = cell
+            self.replaces_large = len(former.marks) >= LARGE
+            for element, cell in former.counted_cells() if self.replaces_large else former.cells():
+                made.set_mark(element, Cell({}, cell.sums, queued=cell.queued) if self.replaces_large else cell)
                 made.touched.setdefault(element, None)
+            if self.replaces_large:
+                self.view.home.garbage.add(former.drained())
         return made
 
     def commit(self, number: int, stamp: Stamp, seen: Vector) -> Operation | None:
@@ -94,7 +99,8 @@ class Capture:
             parts.append(Part(TEXT, self._text(stamp)))
         elif self.content is not None:
             touched = self.content.touched.items()
-            parts.append(Part(self.content.kind, [self._change(self.content, one, old, stamp) for one, old in touched]))
+            changes = [self._change(self.content, one, old, stamp) for one, old in touched]
+            parts.append(Part(self.content.kind, changes, wiped=self.replaces_large))
         if self.form >= KEY_TTLS and (self.created or self.content is None):
             parts.append(Part(BIRTH, [Change(b"", b"" if self.created else None, list(self.entry.births))]))
         for part in parts:
@@ -167,7 +173,7 @@ class Capture:
         element = next(one for one in content.marks if content.shown(one) is not None)
         part = Part(content.kind, [Change(element, total=(operation.stamp, figures.packed(0)))])
         operation.parts.append(part)
-        self.entry.join(part, operation.stamp, {}, content)
+        self.entry.join(part, operation.stamp, {})
         return [(element, operation.stamp)]
 
 
@@ -182,8 +188,7 @@ def _gone(kind: int, content: Content) -> Part:
         content.put(element, content.cell(element))  # as it was: of what has only just been written nobody has to hear
     if len(content.marks) < WIPED_MIN:
         return Part(kind, [cell.overwrite(element, None) for element, cell in content.cells()])
-    counted = [(element, mark) for element, mark in content.marks.items() if isinstance(mark, Cell) and mark.sums]
-    return Part(kind, [cell.overwrite(element, None) for element, cell in counted], wiped=True)
+    return Part(kind, [cell.overwrite(element, None) for element, cell in content.counted_cells()], wiped=True)
 
 
 def _says_something(change: Change) -> bool:

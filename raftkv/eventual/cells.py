@@ -12,13 +12,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+import msgspec
+
 from raftkv.eventual import figures
 from raftkv.eventual.figures import Figure
 from raftkv.eventual.operations import CellRow, Change, Cut, Payload, SumRow
 from raftkv.eventual.stamps import Stamp, Vector, covers, replica_of
+from raftkv.fast import murmur
 
 
-class Sum(NamedTuple):
+class Sum(msgspec.Struct, gc=False, frozen=True):
     """All that one replica has added, since nothing of it was left for the last time."""
 
     stamp: Stamp
@@ -34,14 +37,18 @@ class Sum(NamedTuple):
         return self.stamp > self.cut_stamp
 
 
-class Cell:
-    """``writes`` by stamp, ``sums`` by epoch (the stamp of the first addition)."""
+class Cell(msgspec.Struct, gc=False, eq=False):
+    """``writes`` by stamp, ``sums`` by epoch (the stamp of the first addition).
 
-    __slots__ = ("sums", "writes")
+    Cells and sums are hidden from Python's cycle collector, whose pauses would grow with their number.
+    """
 
-    def __init__(self, writes: dict[Stamp, Payload], sums: dict[Stamp, Sum]) -> None:
-        self.writes = writes
-        self.sums = sums
+    writes: dict[Stamp, Payload]
+    sums: dict[Stamp, Sum]
+    digest: int = 0
+    """The cell's share of a digest when it was last stored. It is changed in place before it is stored again."""
+    queued: frozenset[tuple[Stamp, Stamp]] = frozenset()
+    """Epoch and cut of the dead sums that are already queued for collection."""
 
     @classmethod
     def of(cls, row: CellRow) -> Cell:
@@ -51,6 +58,16 @@ class Cell:
             for one in row.sums
         }
         return cls(dict(row.writes), sums)
+
+    def hashed(self, element: bytes) -> int:
+        """The XOR of the hashes of its writes and live sums."""
+        total = 0
+        for stamp in self.writes:
+            total ^= murmur(element + stamp, 0)
+        for epoch, one in self.sums.items():
+            if one.stamp > one.cut_stamp:
+                total ^= murmur(element + epoch + one.stamp + one.cut_stamp, 1)
+        return total
 
     def row(self, element: bytes) -> CellRow:
         """For a state."""
@@ -108,7 +125,7 @@ class Cell:
         for cut in change.cuts:
             one = self.sums.get(cut.epoch)
             if one is not None and one.cut_stamp < cut.stamp:
-                self.sums[cut.epoch] = one._replace(cut_stamp=cut.stamp, cut_total=figures.unpacked(cut.total))
+                self.sums[cut.epoch] = Sum(one.stamp, one.total, cut.stamp, figures.unpacked(cut.total))
         if change.value is not None:
             self.writes[stamp] = change.value
         if change.total is not None:
@@ -116,7 +133,8 @@ class Cell:
             if epoch == stamp:
                 self.sums[epoch] = Sum(stamp, figures.unpacked(total))
             elif epoch in self.sums:  # else it was cut off, and all have heard of that
-                self.sums[epoch] = self.sums[epoch]._replace(stamp=stamp, total=figures.unpacked(total))
+                one = self.sums[epoch]
+                self.sums[epoch] = Sum(stamp, figures.unpacked(total), one.cut_stamp, one.cut_total)
 
     def merge(self, other: Cell, mine: Vector, theirs: Vector) -> None:
         """Join what another node has here; each vector says of what its side has heard.
@@ -131,7 +149,7 @@ class Cell:
             known = sums.get(epoch)
             if known is not None:
                 cut = max((known.cut_stamp, known.cut_total), (one.cut_stamp, one.cut_total))
-                sums[epoch] = Sum(*max(known[:2], one[:2]), *cut)
+                sums[epoch] = Sum(*max((known.stamp, known.total), (one.stamp, one.total)), *cut)
             elif not covers(mine, epoch):
                 sums[epoch] = one
         self.sums = sums

@@ -35,7 +35,7 @@ class Conflicts:
     """Newest last."""
 
     def __init__(self) -> None:
-        self._found: dict[Conflict, None] = {}
+        self._found: OrderedDict[Conflict, None] = OrderedDict()
         self._popped: OrderedDict[bytes, tuple[bytes, Stamp]] = OrderedDict()
         self.count = 0
         """Since the start, those that were dropped included."""
@@ -46,7 +46,7 @@ class Conflicts:
             self._found[conflict] = None
             self.count += 1
             if len(self._found) > KEPT_MAX:
-                del self._found[next(iter(self._found))]
+                self._found.popitem(last=False)
 
     def popped(self, place: bytes, value: bytes, stamp: Stamp) -> None:
         """A command took an element from a list here."""

@@ -11,26 +11,38 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import compress
-from typing import Any, ClassVar, Final, cast
+from typing import Any, ClassVar, Final, TypeAlias, cast
 
 from raftkv.eventual.cells import SCORES, TEXTS, Cell, Numbers, shown
+from raftkv.eventual.garbage import Garbage, drain
 from raftkv.eventual.operations import Payload
-from raftkv.eventual.stamps import HybridClock, Stamp
+from raftkv.eventual.recency import Recency
+from raftkv.eventual.stamps import HybridClock, Stamp, Vector, covers
+from raftkv.fast import murmur
 from raftkv.store.sets import IndexedSet
 from raftkv.store.zset import ZSet
 
 TEXT, HASH, SET, SORTED_SET, LIST = range(5)
 NAMES: Final = ("string", "hash", "set", "zset", "list")
+LARGE: Final = 256
+"""A container of so many elements is never scanned for a small change, and is freed in steps."""
 _ALL_BITS: Final = (1 << 8 * 14) - 1
+_DELETED_SINGLY: Final = 32
+"""For more elements than this, copying the rest of a list once is cheaper."""
+_SLOTS: Final = ("counted", "dead", "digest", "marks", "recency", "touched")
+
+DeadSum: TypeAlias = tuple[bytes, Stamp, Stamp]
+"""Element, epoch and cut of a sum that was cut off completely."""
 
 
 class Home:
     """Of all contents of one database."""
 
-    __slots__ = ("clock", "touched")
+    __slots__ = ("clock", "garbage", "touched")
 
     def __init__(self, clock: HybridClock) -> None:
         self.clock = clock
+        self.garbage = Garbage()
         self.touched: list[Any] = []
         """Contents that a command has changed, in whatever way."""
 
@@ -47,6 +59,18 @@ class Content:
     """Element to what was shown there before the command."""
     home: Home
     key: bytes
+    digest: int
+    """The XOR of the hashes of all live writes and sums."""
+    counted: dict[bytes, None] | None
+    """The elements that have sums, dead or alive."""
+    dead: list[DeadSum] | None
+    """New tombstones, until the store queues them."""
+    recency: Recency | None
+    """Set once the container is large."""
+
+    def _begin(self) -> None:
+        self.marks, self.touched, self.digest = {}, {}, 0
+        self.counted = self.dead = self.recency = None
 
     def shown(self, element: bytes) -> Payload | None:
         """What commands see there."""
@@ -76,11 +100,85 @@ class Content:
         else:
             self._show(element, value)
         if len(cell.writes) == 1 and not cell.sums:
-            (self.marks[element],) = cell.writes
-        elif cell.writes or cell.sums:
-            self.marks[element] = cell
+            self.set_mark(element, *cell.writes)
         else:
-            self.marks.pop(element, None)
+            self.set_mark(element, cell if cell.writes or cell.sums else None)
+
+    def set_mark(self, element: bytes, mark: Stamp | Cell | None) -> None:
+        """Store the metadata of an element. Every change to ``marks`` goes through here, to keep the indexes current."""
+        marks = self.marks
+        old = marks.get(element)
+        if old is not None:
+            self.digest ^= old.digest if isinstance(old, Cell) else murmur(element + old, 0)
+            if self.counted and not (isinstance(mark, Cell) and mark.sums):
+                self.counted.pop(element, None)
+        if mark is None:
+            marks.pop(element, None)
+            return
+        marks[element] = mark
+        if isinstance(mark, Cell):
+            mark.digest = mark.hashed(element)
+            self.digest ^= mark.digest
+            if mark.sums:
+                self._index_sums(element, mark)
+        else:
+            self.digest ^= murmur(element + mark, 0)
+        if self.recency is not None:
+            _journal(self.recency, element, mark, len(marks))
+        elif len(marks) >= LARGE:
+            self.recency = Recency()
+            for one, known in marks.items():
+                _journal(self.recency, one, known, len(marks))
+
+    def _index_sums(self, element: bytes, cell: Cell) -> None:
+        if self.kind != TEXT:
+            if self.counted is None:
+                self.counted = {}
+            self.counted[element] = None
+        dead = [(epoch, one.cut_stamp) for epoch, one in cell.sums.items() if one.stamp <= one.cut_stamp]
+        if dead or cell.queued:
+            if self.dead is None:
+                self.dead = []
+            self.dead += [(element, *one) for one in dead if one not in cell.queued]
+            cell.queued = frozenset(dead)
+
+    def counted_cells(self) -> list[tuple[bytes, Cell]]:
+        """The cells that have sums."""
+        return [(element, self.cell(element)) for element in self.counted or ()]
+
+    def wiped(self, context: Vector) -> Content:
+        """Remove the writes that ``context`` covers. Returns the content that takes the place of this one.
+
+        Of a large container, the few elements that stay move to a new one, and the rest is freed in steps.
+        """
+        marks = self.marks
+        recent = self.recency.since(context) if self.recency is not None and len(marks) >= LARGE else None
+        kept = [
+            element
+            for element in (marks if recent is None else dict.fromkeys([*recent, *(self.counted or ())]))
+            if (mark := marks.get(element)) is not None and (isinstance(mark, Cell) or not covers(context, mark))
+        ]
+        if len(marks) >= LARGE and 2 * len(kept) < len(marks):
+            target: Content = KINDS[self.kind](self.home, self.key)
+            target.dead = self.dead
+            for element in sorted(kept):
+                cell = self.cell(element)
+                cell.wipe(context)
+                target.put(element, cell)
+            self.home.garbage.add(self.drained())
+            return target
+        stays = {element for element in kept if not isinstance(known := marks[element], Cell) or not known.writes}
+        for element in [one for one in marks if one not in stays]:
+            cell = self.cell(element)
+            cell.wipe(context)
+            self.put(element, cell)
+        return self
+
+    def drained(self) -> Iterator[None]:
+        """Free a container that no key refers to any more, in steps."""
+        yield from drain(self)
+        yield from drain(self.marks)
+        yield from drain(self.counted or {})
 
     def cells(self) -> Iterator[tuple[bytes, Cell]]:
         """All of them."""
@@ -94,8 +192,25 @@ class Content:
 
     @property
     def newest(self) -> Stamp:
-        """The newest write that is shown. Looks at all."""
-        return max((one.newest if isinstance(one, Cell) else one for one in self.marks.values()), default=b"")
+        """The newest write that is shown.
+
+        A large container is scanned only if every write in its journal was removed again.
+        """
+        marks, recency = self.marks, self.recency
+        if recency is None:
+            return max(map(_newest, marks.values()), default=b"")
+        bound, element = recency.top
+        if _newest(marks.get(element, b"")) == bound:
+            return bound
+        best = (b"", b"")
+        for checkpoint, elements in reversed(recency.chunks):
+            best = max([best, *((_newest(marks.get(one, b"")), one) for one in elements)])
+            if best[0] >= max(checkpoint.values(), default=b""):
+                break
+        else:
+            best = max(zip(map(_newest, marks.values()), marks, strict=True), default=best)
+        recency.top = best
+        return best[0]
 
     def _note(self, element: bytes, before: Payload | None) -> None:
         if not self.touched:
@@ -103,18 +218,33 @@ class Content:
         self.touched.setdefault(element, before)
 
 
+def _newest(mark: Stamp | Cell) -> Stamp:
+    return mark.newest if isinstance(mark, Cell) else mark
+
+
+def _journal(recency: Recency, element: bytes, mark: Stamp | Cell, size: int) -> None:
+    if isinstance(mark, Cell):
+        for stamp in (*mark.writes, *(one.stamp for one in mark.sums.values() if one.alive)):
+            recency.note(element, stamp, size)
+    else:
+        recency.note(element, mark, size)
+
+
 class Text(Content):
     """A string: one cell, of the element without a name. Commands see its value, and not this."""
 
-    __slots__ = ("marks", "touched", "value")
+    __slots__ = (*_SLOTS, "value")
     kind = TEXT
 
     def __init__(self) -> None:
-        self.marks, self.touched = {}, {}
+        self._begin()
         self.value: bytes | None = None
 
     def __len__(self) -> int:
         return self.value is not None
+
+    def counted_cells(self) -> list[tuple[bytes, Cell]]:
+        return [(element, mark) for element, mark in self.marks.items() if isinstance(mark, Cell) and mark.sums]
 
     def shown(self, _element: bytes) -> Payload | None:
         return self.value
@@ -129,12 +259,13 @@ class Text(Content):
 class Hash(dict[bytes, bytes], Content):
     """Fields."""
 
-    __slots__ = ("home", "key", "marks", "touched")
+    __slots__ = (*_SLOTS, "home", "key")
     kind = HASH
 
     def __init__(self, home: Home, key: bytes) -> None:
         super().__init__()
-        self.home, self.key, self.marks, self.touched = home, key, {}, {}
+        self.home, self.key = home, key
+        self._begin()
 
     def fill(self, plain: dict[bytes, bytes]) -> None:
         """Take what a command has made."""
@@ -166,12 +297,13 @@ class Hash(dict[bytes, bytes], Content):
 class Members(IndexedSet, Content):
     """A set. To add what is there already counts, too: a removal that does not know of it does not remove it."""
 
-    __slots__ = ("home", "key", "marks", "touched")
+    __slots__ = (*_SLOTS, "home", "key")
     kind = SET
 
     def __init__(self, home: Home, key: bytes) -> None:
         super().__init__()
-        self.home, self.key, self.marks, self.touched = home, key, {}, {}
+        self.home, self.key = home, key
+        self._begin()
 
     def fill(self, plain: IndexedSet) -> None:
         """Take what a command has made."""
@@ -206,13 +338,14 @@ class Members(IndexedSet, Content):
 class Scores(ZSet, Content):
     """A sorted set."""
 
-    __slots__ = ("home", "key", "marks", "touched")
+    __slots__ = (*_SLOTS, "home", "key")
     kind = SORTED_SET
     numbers = SCORES
 
     def __init__(self, home: Home, key: bytes) -> None:
         super().__init__()
-        self.home, self.key, self.marks, self.touched = home, key, {}, {}
+        self.home, self.key = home, key
+        self._begin()
 
     def fill(self, plain: ZSet) -> None:
         """Take what a command has made."""
@@ -263,12 +396,13 @@ def place_between(left: bytes, right: bytes, stamp: Stamp) -> bytes:
 class Elements(deque[bytes], Content):
     """A list: ``places`` says where each element stands, for all nodes alike."""
 
-    __slots__ = ("home", "key", "marks", "places", "touched")
+    __slots__ = (*_SLOTS, "home", "key", "places")
     kind = LIST
 
     def __init__(self, home: Home, key: bytes) -> None:
         super().__init__()
-        self.home, self.key, self.marks, self.touched = home, key, {}, {}
+        self.home, self.key = home, key
+        self._begin()
         self.places: deque[bytes] = deque()
 
     def fill(self, plain: Iterable[bytes]) -> None:
@@ -277,6 +411,10 @@ class Elements(deque[bytes], Content):
 
     def copy(self) -> Any:  # a plain list
         return deque(self)
+
+    def drained(self) -> Iterator[None]:
+        yield from Content.drained(self)
+        yield from drain(self.places)
 
     def cells(self) -> Iterator[tuple[bytes, Cell]]:
         values: dict[bytes, Any] = dict(zip(self.places, self, strict=True)) | self.touched
@@ -288,7 +426,14 @@ class Elements(deque[bytes], Content):
         places = self.places
         if not places or place > places[-1]:
             return len(places)
-        return 0 if place <= places[0] else bisect_left(places, place)
+        size, reach = len(places), 1
+        while reach < size:  # indexing a deque costs the distance from the nearer end
+            if place <= places[reach - 1]:
+                return bisect_left(places, place, 0, reach)
+            if place > places[size - reach - 1]:
+                return bisect_left(places, place, size - reach, size)
+            reach *= 8
+        return bisect_left(places, place)
 
     def shown(self, element: bytes) -> Payload | None:
         at = self._at(element)
@@ -347,7 +492,11 @@ class Elements(deque[bytes], Content):
         return value
 
     def delete_at(self, offsets: list[int]) -> None:
-        """Remove the elements at ``offsets`` in one pass. The others keep their places."""
+        """Remove the elements at ascending ``offsets``. The others keep their places."""
+        if len(offsets) <= _DELETED_SINGLY:
+            for offset in reversed(offsets):
+                del self[offset]
+            return
         places, values = list(self.places), list(self)
         stays = [True] * len(places)
         for offset in offsets:

@@ -7,7 +7,8 @@ from typing import Any, TypeAlias
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.contents import KINDS, TEXT, Content, Home, Text
 from raftkv.eventual.operations import BIRTH, FOREVER, WHOLE_KEY, Anchor, Life, Operation, Part
-from raftkv.eventual.stamps import Stamp, Vector, covers, ms_of, replica_of
+from raftkv.eventual.stamps import Stamp, Vector, covers, replica_of
+from raftkv.fast import murmur
 
 
 class Entry:
@@ -20,22 +21,27 @@ class Entry:
     from one that was deleted and created again, to which a concurrent deadline does not apply.
     """
 
-    __slots__ = ("births", "contents", "deadlines")
+    __slots__ = ("births", "contents", "deadlines", "digest", "orphaned_in")
 
     def __init__(self) -> None:
         self.births: tuple[Stamp, ...] = ()
         self.contents: dict[int, Any] = {}
         self.deadlines: dict[Stamp, tuple[int, list[Anchor]]] = {}
+        self.digest = 0
+        """Its share of the shard's digest when it was last stored."""
+        self.orphaned_in = 0
+        """The generation of tombstones in which it was last found :attr:`orphaned`."""
 
     @classmethod
     def of_string(cls, mark: Stamp | Cell, value: bytes, at_ms: int) -> Entry:
         """What :attr:`simple` was of. ``value`` and ``at_ms``: the only write, and the deadline (0: none) that came with it."""
         made, text = cls(), Text()
         made.contents[TEXT] = text
-        text.marks[b""] = mark
         if isinstance(mark, Cell):
-            text.put(b"", mark)
+            # A copy: the stored cell must keep its share of the shard's digest until it is replaced.
+            text.put(b"", Cell(dict(mark.writes), dict(mark.sums), queued=mark.queued))
         else:
+            text.set_mark(b"", mark)
             text.value = value
             if at_ms:
                 made.deadlines[mark] = (at_ms, [(b"", mark)])
@@ -118,10 +124,23 @@ class Entry:
 
     @property
     def counted(self) -> bool:
-        """Whether somebody has added to a number here. Looks at all."""
-        return any(
-            isinstance(mark, Cell) and mark.sums for one in self.contents.values() for mark in one.marks.values()
-        )
+        """Whether it has sums, dead or alive."""
+        return any(one.counted_cells() if kind == TEXT else one.counted for kind, one in self.contents.items())
+
+    def hashed(self) -> int:
+        """Its share of the shard's digest, without tombstones. For a string it equals that of :attr:`simple`."""
+        total = 0
+        for content in self.contents.values():
+            total ^= content.digest
+        for stamp in self.births:
+            total ^= murmur(stamp, 2)
+        if self.deadlines and (self.births or any(one.alive for one in self.contents.values())):
+            text = self.contents.get(TEXT)
+            writes = () if text is None else text.cell(b"").writes
+            for stamp, (at_ms, _) in self.deadlines.items():
+                if stamp not in writes:  # else the hash of the string's write stands for it
+                    total ^= murmur(b"%b%d" % (stamp, at_ms), 3)
+        return total
 
     # ------------------------------------------------------------ from elsewhere
     def apply(self, operation: Operation, home: Home) -> None:
@@ -136,17 +155,19 @@ class Entry:
                     births.apply(change, operation.stamp)
                 self.births = tuple(births.writes)
             else:
-                self.join(part, operation.stamp, context, self.content(part.kind, home, operation.key))
+                self.content(part.kind, home, operation.key)
+                self.join(part, operation.stamp, context)
         if operation.life is not None:
             self.live(operation.life, operation.stamp)
 
     def birth_cell(self) -> Cell:
         return Cell(dict.fromkeys(self.births, b""), {})
 
-    def join(self, part: Part, stamp: Stamp, context: Vector, content: Content) -> None:
-        """One part of it."""
+    def join(self, part: Part, stamp: Stamp, context: Vector) -> None:
+        """Apply one part of an operation to the content of its kind, which must exist."""
+        content = self.contents[part.kind]
         if part.wiped:
-            _wipe(content, context)
+            content = self.contents[part.kind] = content.wiped(context)
         for change in part.changes:
             cell = content.cell(change.element)
             cell.apply(change, stamp)
@@ -162,21 +183,21 @@ class Entry:
     def wipe(self, context: Vector) -> None:
         """All writes are gone that ``context`` covers, and all deadlines."""
         self.births = tuple(one for one in self.births if not covers(context, one))
-        for content in self.contents.values():
-            _wipe(content, context)
+        self.contents = {kind: content.wiped(context) for kind, content in self.contents.items()}
         self.deadlines = {stamp: one for stamp, one in self.deadlines.items() if not covers(context, stamp)}
 
-    def bury(self, horizon_ms: int) -> bool:
-        """Forget sums that were cut off altogether, unless they began by ``horizon_ms``. True if such a sum is kept."""
-        kept = False
-        for content in self.contents.values():
-            for element, cell in list(content.cells()):
-                if cell.sums:
-                    sums = cell.sums.items()
-                    cell.sums = {epoch: one for epoch, one in sums if one.alive or ms_of(epoch) <= horizon_ms}
-                    kept = kept or not all(one.alive for one in cell.sums.values())
-                    content.put(element, cell)
-        return kept
+    def has_dead_sum(self, kind: int, element: bytes, epoch: Stamp, cut_stamp: Stamp) -> bool:
+        """Whether a sum is still here, and was not continued after that cut."""
+        content = self.contents.get(kind)
+        cell = None if content is None else content.marks.get(element)
+        return isinstance(cell, Cell) and epoch in cell.sums and cell.sums[epoch].stamp <= cut_stamp
+
+    def forget_sum(self, kind: int, element: bytes, epoch: Stamp) -> None:
+        """Remove a dead sum."""
+        content = self.contents[kind]
+        cell = content.cell(element)
+        del cell.sums[epoch]
+        content.put(element, cell)
 
     def tidy(self) -> None:
         """Forget deadlines of what is gone, and kinds of which nothing is known."""
@@ -196,9 +217,3 @@ Mark: TypeAlias = Stamp | Cell | Entry
 
 def _newest(content: Content) -> Stamp:
     return content.newest
-
-
-def _wipe(content: Content, context: Vector) -> None:
-    for element, cell in list(content.cells()):
-        cell.wipe(context)
-        content.put(element, cell)

@@ -10,16 +10,15 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
-from typing import Any, Final, cast
-
-from xxhash import xxh3_128
+from typing import Any, Final, TypeAlias, cast
 
 from raftkv.eventual.capture import Capture
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.conflicts import Conflict, Conflicts
-from raftkv.eventual.contents import LIST, TEXT, Elements
+from raftkv.eventual.contents import LIST, TEXT, DeadSum, Elements
+from raftkv.eventual.digests import sample
 from raftkv.eventual.entries import Entry, Mark
-from raftkv.eventual.operations import BIRTH, KEY_TTLS, CellRow, KeyRow, Operation, Part, Told, database_of, encode
+from raftkv.eventual.operations import BIRTH, KEY_TTLS, KeyRow, Operation, Part, Told, database_of, encode
 from raftkv.eventual.quarantine import Quarantined, Report, reraise
 from raftkv.eventual.rows import merge_entry, row_of
 from raftkv.eventual.shards import SHARD_BITS, SHARDS, shard_of
@@ -35,13 +34,16 @@ from raftkv.eventual.stamps import (
     replica_of,
 )
 from raftkv.eventual.usual import usual_part
-from raftkv.eventual.view import View
+from raftkv.eventual.view import Overdue, View
 from raftkv.fast import hear_strings, note_strings
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import key_slot
 
 PATIENCE_MS: Final = 2000
 """An expired key is removed by another node than that which set its deadline after so long."""
+
+Tombstone: TypeAlias = tuple[int, bytes, int, DeadSum | None]
+"""Database, key, kind and dead sum; without a sum, the births and deadlines of a key that has no value."""
 
 
 class Store:
@@ -65,10 +67,10 @@ class Store:
         self.views: dict[int, View] = {}
         self.seen: list[Vector] = [{} for _ in range(SHARDS)]
         self.conflicts = Conflicts()
-        self.graves: dict[tuple[int, bytes], int] = {}
-        """Keys that hold something only for those who have not heard that it is gone, by generation; the latest last."""
-        self.pinned: OrderedDict[tuple[int, bytes], None] = OrderedDict()
-        """Keys with tombstones that :meth:`bury` kept for an absent member."""
+        self.graves: deque[tuple[int, Tombstone]] = deque()
+        """Tombstones and their generations, oldest first."""
+        self.pinned: OrderedDict[Tombstone, None] = OrderedDict()
+        """Tombstones that :meth:`collect` kept for an absent member."""
         self.staged: dict[bytes, deque[Any]] = {}
         """The chunks of incomplete transfers, by sender."""
         self.observed: Callable[[int, bytes], Vector] | None = None
@@ -98,7 +100,7 @@ class Store:
         told, view.told = view.told, {}
         if before is None and told:
             strings, told, self.clock.time = note_strings(
-                told, number, self.clock.time, self.clock.replica, *view.strings, view.entries, self.seen
+                told, number, self.clock.time, self.clock.replica, *view.strings, view.entries, self.seen, view.digests
             )
             found += strings
         for key, written in told.items():
@@ -133,6 +135,7 @@ class Store:
             operation = self._captured_all(number, view, key, mark, written=written, before=before)
         else:
             stamp = self.clock.next()
+            view.set_mark(shard, key, mark)
             operation = Operation(stamp, number, key, [part]) if part.changes else None
             if part.kind == LIST:
                 self._remember_popped(part, cast("Elements", value), stamp)
@@ -163,7 +166,7 @@ class Store:
         for part in operation.parts:
             if part.kind == LIST and elements is not None:
                 self._remember_popped(part, elements, stamp)
-        self.settle(number, view, key, mark, cut=operation.cuts)
+        self.settle(number, view, key, mark)
         return operation
 
     def _remember_popped(self, part: Part, content: Elements, stamp: Stamp) -> None:
@@ -176,7 +179,7 @@ class Store:
         view.flushed = False
         found: list[Told] = []
         for shard, entries in enumerate(view.entries):
-            counted = [key for key, one in entries.items() if isinstance(one, Cell | Entry) and one.counted]
+            counted = list(view.counted[shard])
             others = len(entries) - len(counted)
             for key in counted:
                 one = self._captured(number, view, key, written=False, before=None)
@@ -185,7 +188,8 @@ class Store:
             if others:
                 seen = self.seen[shard]
                 operation = Operation(self.clock.next(), number, b"", [], context=list(seen.values()), shard=shard)
-                self._flush(view, operation)
+                view.drop_uncounted(shard)
+                self._flush_quarantined(view, operation)
                 hear(seen, operation.stamp)
                 found.append((shard, operation.stamp, encode(operation)))
         return found
@@ -194,17 +198,19 @@ class Store:
         context = {replica_of(stamp): stamp for stamp in operation.context}
         entries = view.entries[operation.shard]
         for key, mark in list(entries.items()):
-            if type(mark) is bytes:
-                if covers(context, mark):
-                    del entries[key]
-                    view.put(key, None, 0)
-                continue
             try:
-                entry = self.opened(view, key, operation.shard)
-                entry.wipe(context)
-                self.settle(operation.database, view, key, entry, cut=False)
+                if type(mark) is not bytes:
+                    entry = self.opened(view, key, operation.shard)
+                    entry.wipe(context)
+                    self.settle(operation.database, view, key, entry)
+                elif covers(context, mark):
+                    view.set_mark(operation.shard, key, None)
+                    view.put(key, None, 0)
             except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
                 self.quarantine(operation.database, key, error)
+        self._flush_quarantined(view, operation)
+
+    def _flush_quarantined(self, view: View, operation: Operation) -> None:
         for key, held in view.quarantined.items():
             if shard_of(key) == operation.shard:
                 held.note_operation(operation)
@@ -232,11 +238,18 @@ class Store:
                 self._note_popped_again(operation, entry)
                 entry.apply(operation, view.home)
                 self._note_conflicts(operation, entry)
-                self.settle(operation.database, view, key, entry, cut=operation.cuts)
+                self.settle(operation.database, view, key, entry)
             except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
                 self._defer(self.quarantine(operation.database, key, error), operation)
         seen[replica_of(stamp)] = stamp
         return True
+
+    def cost(self, operation: Operation) -> int:
+        """About how many keys or elements :meth:`receive` touches, so that a caller can pace itself."""
+        view = self.views.get(operation.database)
+        if operation.shard >= 0 and view is not None:
+            return 1 + len(view.entries[operation.shard])
+        return 1 + sum([len(part.changes) for part in operation.parts])
 
     def receive_strings(
         self, records: list[bytes], at: int, known: list[Vector] | None, latest_ms: int
@@ -250,7 +263,7 @@ class Store:
             return at, []
         at, found, grown, self.clock.time = hear_strings(
             records, at, known, (latest_ms + 1 << COUNT_BITS) - 1, database_of(records[at]), self.clock.time,
-            *view.strings, view.entries, self.seen, view.ledger,
+            *view.strings, view.entries, self.seen, view.digests, view.ledger,
         )  # fmt: skip
         view.size += grown
         return at, found
@@ -262,20 +275,24 @@ class Store:
             return mark
         return Entry() if mark is None else Entry.of_string(mark, view.raw(key), view.expiries.get(key, 0))
 
-    def settle(self, number: int, view: View, key: bytes, entry: Entry, *, cut: bool) -> None:
-        """Show what an entry says, and keep of it what has to be remembered. ``cut``: sums were cut off."""
+    def settle(self, number: int, view: View, key: bytes, entry: Entry) -> None:
+        """Show what an entry says, and keep of it what has to be remembered."""
         entry.tidy()
-        entries, shown = view.entries[shard_of(key)], entry.shown
+        shard, shown = shard_of(key), entry.shown
         view.put(key, None if shown is None else shown.value if shown.kind == TEXT else shown, entry.at_ms)
         if not (entry.contents or entry.births or entry.deadlines):
-            entries.pop(key, None)
+            view.set_mark(shard, key, None)
             return
-        entries[key] = entry.simple or entry
+        view.set_mark(shard, key, entry.simple or entry)
         if self.format < KEY_TTLS and entry.needs_key_ttls:
             self.format = KEY_TTLS
-        if cut or (shown is None and entry.orphaned):
-            self.graves.pop((number, key), None)
-            self.graves[number, key] = self._generation
+        for kind, content in entry.contents.items():
+            if content.dead is not None:
+                self.graves += [(self._generation, (number, key, kind, one)) for one in content.dead]
+                content.dead = None
+        if shown is None and entry.orphaned and entry.orphaned_in != self._generation:
+            entry.orphaned_in = self._generation
+            self.graves.append((self._generation, (number, key, BIRTH, None)))
 
     # ------------------------------------------------------------ quarantine
     def quarantine(self, number: int, key: bytes, error: Exception) -> Quarantined:
@@ -307,7 +324,7 @@ class Store:
         try:
             entry = Entry()
             merge_entry(entry, held.tombstones(), {}, {}, view.home)
-            self.settle(held.database, view, held.key, entry, cut=entry.counted)
+            self.settle(held.database, view, held.key, entry)
         except Exception as error:  # noqa: BLE001 -- deleting must work whatever else is broken
             self.report(error, held.database, None)
             view.drop(held.key)
@@ -329,7 +346,7 @@ class Store:
             try:
                 fresh = Entry()
                 merge_entry(fresh, row_of(number, view, key, mark), {}, {}, view.home)
-                self.settle(number, view, key, fresh, cut=False)
+                self.settle(number, view, key, fresh)
             except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
                 self.quarantine(number, key, error)
 
@@ -372,28 +389,25 @@ class Store:
         row.parts = [part for part in row.parts if part[0] != BIRTH]
         return row if row.parts else None
 
-    def digest(self, shard: int) -> bytes | None:
-        """The same wherever the same operations were received. None if a key of the shard is quarantined."""
-        rows = []
-        for number, view in self.views.items():
-            for key, mark in list(view.entries[shard].items()):
-                try:
-                    rows.append(_canonical(row_of(number, view, key, mark)))
-                except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
-                    self.quarantine(number, key, error)
+    def digest(self, shard: int, turn: int = 0) -> bytes | None:
+        """The same wherever the same operations were received. None if a key of the shard is quarantined.
+
+        ``turn`` selects the sample of values (:mod:`raftkv.eventual.digests`). The cost does not grow with the shard.
+        """
         if shard in self.withheld:
             return None
-        total = 0
-        for row in filter(None, rows):
-            total ^= xxh3_128(row).intdigest()  # keys have no order
-        return total.to_bytes(16, "big")
+        writes = values = 0
+        for number, view in self.views.items():
+            writes += view.digests[shard] * (2 * number + 1)
+            values ^= sample(number, view, shard, turn)
+        return (writes % (1 << 64) << 64 | values).to_bytes(16, "big")
 
     # ------------------------------------------------------------ forgetting
     def remove_due(self, until_ms: int, most: int, keep: Callable[[int, bytes], bool]) -> tuple[list[Told], bool]:
         """Remove up to ``most`` keys that expired before ``until_ms``, which all members have passed; and whether more may be due.
 
-        Whoever set the deadline does it for all; if it does not, any other node. A key for which ``keep`` is true
-        stays, and is not due again before :meth:`View.requeue`.
+        Whoever set the deadline does it for all; if it stops making progress, any other node. A key for which
+        ``keep`` is true stays, and is not due again before :meth:`View.requeue`.
         """
         found: list[Told] = []
         left = most
@@ -404,75 +418,88 @@ class Store:
                     continue
                 mark = view.entries[shard_of(key)].get(key)
                 setter = max(mark.deadlines, default=b"") if isinstance(mark, Entry) else mark
-                if type(setter) is bytes and replica_of(setter) == self.clock.replica:
+                replica = replica_of(setter) if type(setter) is bytes else b""
+                if replica == self.clock.replica:
                     view.delete(key)
                 else:
-                    view.overdue.append((at_ms, key))
-            while left and view.overdue and view.overdue[0][0] <= until_ms - PATIENCE_MS:
-                left -= 1
-                at_ms, key = view.overdue.popleft()
-                if view.expiries.get(key) == at_ms:
-                    view.delete(key)
+                    if replica not in view.overdue:
+                        view.overdue[replica] = Overdue()
+                    view.overdue[replica].keys.append((at_ms, key))
+            for replica, overdue in list(view.overdue.items()):
+                left = _remove_overdue(view, overdue, until_ms, left)
+                if not overdue.keys:
+                    del view.overdue[replica]
             if view.told:
                 found += self.captured(number)
         return found, not left
 
     def next_generation(self) -> int:
         """End a generation of :attr:`graves`; its number, or 0 if there is none in it."""
-        if next(reversed(self.graves.values()), 0) < self._generation:
+        if not self.graves or self.graves[-1][0] < self._generation:
             return 0
         self._generation += 1
         return self._generation - 1
 
     def unpin(self, most: int) -> None:
-        """Queue the oldest pinned keys for collection again."""
+        """Queue the oldest pinned tombstones for collection again."""
         for _ in range(min(most, len(self.pinned))):
-            self.graves.setdefault(self.pinned.popitem(last=False)[0], self._generation)
+            self.graves.append((self._generation, self.pinned.popitem(last=False)[0]))
 
-    def bury(self, generation: int, horizon_ms: int = 0) -> list[Told]:
-        """Forget what was kept for others up to this generation: all members have heard that it is gone.
+    def collect(self, generation: int, budget: int, horizon_ms: int = 0) -> tuple[list[Told], bool]:
+        """Free deleted values, and up to ``budget`` tombstones of generations that all members have received.
 
-        Births and deadlines without a value are removed by the operations returned. If each node just forgot them, a
-        later write would meet them on some nodes only. Tombstones from up to ``horizon_ms`` are kept and pinned.
+        Returns operations, and whether more is to be done. The operations remove births and deadlines without a value: if
+        each node just forgot them, a later write would meet them on some nodes only. Tombstones from up to ``horizon_ms``
+        are kept and pinned.
         """
         found: list[Told] = []
-        while self.graves and next(iter(self.graves.values())) <= generation:
-            number, key = next(iter(self.graves))
-            del self.graves[number, key]
-            view = self.views[number]
-            shard = shard_of(key)
-            if not isinstance(view.entries[shard].get(key), bytes | None):
-                try:
-                    entry = self.opened(view, key, shard)
-                    stamps = (*entry.births, *entry.deadlines) if entry.orphaned else ()
-                    pinned = any(ms_of(stamp) <= horizon_ms for stamp in stamps)
-                    if stamps and not pinned and (told := self._capture(number, view, key, written=False, before=None)):
-                        found.append(told)
-                    kept = entry.bury(horizon_ms)
-                    self.settle(number, view, key, entry, cut=False)
-                    if pinned or kept:
-                        self.graves.pop((number, key), None)
-                        self.pinned[number, key] = None
-                except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
-                    self.quarantine(number, key, error)
-        return found
+        graves = self.graves
+        for _ in range(budget):
+            if not graves or graves[0][0] > generation:
+                break
+            queued_in, tombstone = graves.popleft()
+            try:
+                if told := self._collect(tombstone, queued_in, horizon_ms):
+                    found.append(told)
+            except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+                self.quarantine(tombstone[0], tombstone[1], error)
+        garbage = [view.home.garbage for view in self.views.values() if view.home.garbage]
+        if garbage:
+            garbage[0].release(budget)
+        return found, any(garbage) or (bool(graves) and graves[0][0] <= generation)
+
+    def _collect(self, tombstone: Tombstone, queued_in: int, horizon_ms: int) -> Told | None:
+        number, key, kind, dead = tombstone
+        view, shard = self.views[number], shard_of(key)
+        if isinstance(view.entries[shard].get(key), bytes | None):
+            return None
+        entry = self.opened(view, key, shard)
+        if dead is None and entry.orphaned and entry.orphaned_in <= queued_in:
+            if all(ms_of(stamp) > horizon_ms for stamp in (*entry.births, *entry.deadlines)):
+                return self._capture(number, view, key, written=False, before=None)
+            self.pinned[tombstone] = None
+        elif dead is not None and entry.has_dead_sum(kind, *dead):
+            element, epoch, _ = dead
+            if ms_of(epoch) > horizon_ms:
+                entry.forget_sum(kind, element, epoch)
+                self.settle(number, view, key, entry)
+            else:
+                self.pinned[tombstone] = None
+        return None
 
 
-def _canonical(row: KeyRow) -> bytes:
-    """What a digest covers of a key; empty if the key has only tombstones."""
-    row.parts = [(kind, alive) for kind, cells in row.parts if (alive := _alive(cells))]
-    row.parts.sort(key=_kind)
-    row.deadlines.sort()
-    return encode(row) if row.parts else b""
-
-
-def _kind(part: tuple[int, list[CellRow]]) -> int:
-    return part[0]
-
-
-def _alive(cells: list[CellRow]) -> list[CellRow]:
-    """Without what is only remembered, in one order."""
-    for cell in cells:
-        cell.sums = sorted((one for one in cell.sums if one.stamp > one.cut_stamp), key=lambda one: one.epoch)
-        cell.writes.sort()
-    return sorted((cell for cell in cells if cell.writes or cell.sums), key=lambda cell: cell.element)
+def _remove_overdue(view: View, overdue: Overdue, until_ms: int, left: int) -> int:
+    """Look at up to ``left`` keys that another replica should have removed. Returns what remains of ``left``."""
+    keys = overdue.keys
+    while left and keys:
+        at_ms, key = keys[0]
+        if view.expiries.get(key) != at_ms:
+            overdue.progress_ms = until_ms
+        elif max(at_ms, 0 if overdue.taken_over else overdue.progress_ms) <= until_ms - PATIENCE_MS:
+            overdue.taken_over = True
+            view.delete(key)
+        else:
+            break
+        keys.popleft()
+        left -= 1
+    return left

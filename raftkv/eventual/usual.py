@@ -55,11 +55,11 @@ def _written(content: Content, stamp: Stamp) -> list[Change] | None:
     for element in content.touched:
         value, mark = shown(element), marks.get(element)
         if value is not None:
-            marks[element] = stamp
+            content.set_mark(element, stamp)
         elif mark is None:
             continue  # it came and went
         else:
-            del marks[element]
+            content.set_mark(element, None)
         found.append(Change(element, value, [] if mark is None else [mark]))  # type: ignore[list-item]  # no Cell
     return found
 

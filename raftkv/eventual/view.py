@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+from array import array
 from collections import deque
 from collections.abc import Iterator
 from sys import getsizeof
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.errors import WrongTypeError
-from raftkv.eventual.contents import PLAIN, Home
+from raftkv.eventual.cells import Cell
+from raftkv.eventual.contents import LARGE, PLAIN, Home
+from raftkv.eventual.entries import Entry, Mark
+from raftkv.eventual.garbage import BATCH, drain
 from raftkv.eventual.shards import SHARDS, shard_of
 from raftkv.eventual.stamps import HybridClock
+from raftkv.fast import murmur
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.slots import key_slot
 from raftkv.store.weights import KEY_BYTES
 
 if TYPE_CHECKING:
-    from raftkv.eventual.entries import Mark
     from raftkv.eventual.quarantine import Quarantined
     from raftkv.fast.plain import Buffer
 
@@ -24,6 +28,19 @@ _STAMP_BYTES: Final = 48
 _CELL_BYTES: Final = 550
 """Of a counter, or of what several have written, about."""
 _ENTRY_BYTES: Final = 550
+
+
+class Overdue:
+    """Keys whose deadlines one other replica has set, and which have expired."""
+
+    __slots__ = ("keys", "progress_ms", "taken_over")
+
+    def __init__(self) -> None:
+        self.keys: deque[tuple[int, bytes]] = deque()
+        self.progress_ms = 0
+        """When the first of them was last found to be removed."""
+        self.taken_over = False
+        """That replica has stopped removing them, so this node does."""
 
 
 class View(Database):
@@ -34,16 +51,20 @@ class View(Database):
     """
 
     eventual = True
-    __slots__ = ("entries", "flushed", "home", "overdue", "quarantined", "told")
+    __slots__ = ("counted", "digests", "entries", "flushed", "home", "overdue", "quarantined", "told")
 
     def __init__(self, keyspace: Keyspace, clock: HybridClock) -> None:
         super().__init__(keyspace)
         self.home = Home(clock)
         self.entries: list[dict[bytes, Mark]] = [{} for _ in range(SHARDS)]
+        self.digests = array("Q", [0] * SHARDS)
+        """For each shard, the XOR of the digests of its keys. :mod:`raftkv.fast` updates it for plain strings."""
+        self.counted: list[dict[bytes, None]] = [{} for _ in range(SHARDS)]
+        """For each shard, the keys that have sums."""
         self.told: dict[bytes, bool] = {}
         """Keys that commands have changed, and whether a new value was stored."""
-        self.overdue: deque[tuple[int, bytes]] = deque()
-        """Expired keys that another node should remove, and when they expired."""
+        self.overdue: dict[bytes, Overdue] = {}
+        """Expired keys that another replica should remove, by that replica."""
         self.quarantined: dict[bytes, Quarantined] = {}
         self.flushed = False
         self.watched = self._note
@@ -77,6 +98,13 @@ class View(Database):
 
     def clear(self) -> None:
         self.flushed = self.flushed or self.size > 0
+        if self._buckets:
+            # The old keys move to a database of their own, which is freed in steps.
+            old = Database(self._keyspace)
+            old._buckets, self._buckets = self._buckets, [{}]
+            old._expires, self._expires = self._expires, old._expires
+            old._by_deadline, self._by_deadline = self._by_deadline, old._by_deadline
+            self.home.garbage.add(_drained_database(old))
         super().clear()
         self.told.clear()
 
@@ -105,8 +133,34 @@ class View(Database):
         if type(value) not in PLAIN:
             return size + _CELL_BYTES * (type(self.entries[shard_of(key)].get(key, b"")) is not bytes)
         marks = value.marks
-        stamps = list(map(type, marks.values())).count(bytes)
+        stamps = len(marks) - len(value.counted or ())
         return size + _ENTRY_BYTES + getsizeof(marks) + _STAMP_BYTES * stamps + _CELL_BYTES * (len(marks) - stamps)
+
+    # ------------------------------------------------------------ metadata
+    def set_mark(self, shard: int, key: bytes, mark: Mark | None) -> None:
+        """Store the metadata of a key. Every change to ``entries`` goes through here, to keep the digest current."""
+        entries = self.entries[shard]
+        change = _stored_digest(entries.get(key))
+        if isinstance(mark, Cell | Entry):
+            mark.digest = mark.hashed(b"") if isinstance(mark, Cell) else mark.hashed()
+        if isinstance(mark, Cell | Entry) and mark.counted:
+            self.counted[shard][key] = None
+        else:
+            self.counted[shard].pop(key, None)
+        if mark is None:
+            entries.pop(key, None)
+        else:
+            entries[key] = mark
+        self.digests[shard] ^= change ^ _stored_digest(mark)
+
+    def drop_uncounted(self, shard: int) -> None:
+        """After :meth:`clear`: forget the metadata of all keys of a shard that have no sums."""
+        old = self.entries[shard]
+        self.entries[shard] = {key: old.pop(key) for key in self.counted[shard]}
+        self.digests[shard] = 0
+        for mark in self.entries[shard].values():
+            self.digests[shard] ^= _stored_digest(mark)
+        self.home.garbage.add(_drained_marks(old))
 
     # ------------------------------------------------------------ what comes from elsewhere
     def put(self, key: bytes, value: Any, at_ms: int) -> None:
@@ -139,7 +193,9 @@ class View(Database):
         self._drop_deadline(key)
         if self.ledger is not None:
             self.ledger.forget(key)
-        return self.entries[shard_of(key)].pop(key, None)
+        mark = self.entries[shard_of(key)].get(key)
+        self.set_mark(shard_of(key), key, None)
+        return mark
 
     def due(self, until_ms: int) -> Iterator[tuple[int, bytes]]:
         """Keys that expired before ``until_ms``, each once."""
@@ -152,3 +208,29 @@ class View(Database):
         """Let :meth:`due` yield a key again, if it still has a deadline."""
         if key in self._expires:
             self._by_deadline.add(self._expires[key], key)
+
+
+def _stored_digest(mark: Mark | None) -> int:
+    return 0 if mark is None else murmur(mark, 0) if isinstance(mark, bytes) else mark.digest
+
+
+def _drained_database(old: Database) -> Iterator[None]:
+    for slot in old.used_slots():
+        yield from drain(old.bucket(slot))
+    while old.release(1 if old.expires_count else BATCH):
+        yield
+
+
+def _drained_marks(marks: dict[bytes, Mark]) -> Iterator[None]:
+    work = 0
+    while marks:
+        mark = marks.popitem()[1]
+        work += 1
+        if isinstance(mark, Entry):
+            for content in mark.contents.values():
+                if len(content.marks) >= LARGE:
+                    yield from content.drained()
+                work += 8 + len(content.marks)
+        if work >= BATCH:
+            work = 0
+            yield

@@ -4,6 +4,7 @@
 #define RAFTKV_EVENTUAL_H
 
 #include "database.h"
+#include "values.h"
 
 enum {
     SHARDS = 256,
@@ -21,6 +22,7 @@ typedef struct {
     PyObject *entries;           /* list of SHARDS dicts: key to the stamp of its only write, or to something else */
     PyObject *seen;              /* list of SHARDS dicts: replica to its newest stamp */
     PyObject *replica;
+    Py_buffer digests;           /* SHARDS uint64_t, as in View.digests */
     Ledger *ledger;
     long long number; /* of the database */
     uint64_t time;    /* of the newest stamp */
@@ -98,6 +100,21 @@ static inline PyObject *next_stamp(Store *store)
     return stamp;
 }
 
+static inline uint64_t digest_of(PyObject *stamp)
+{
+    return stamp ? murmur_of((const unsigned char *)PyBytes_AS_STRING(stamp), PyBytes_GET_SIZE(stamp), 0) : 0;
+}
+
+/* View.set_mark for a plain string: `stamp` replaces `mark`, which may be NULL. 0, or -1. */
+static int set_mark(Store *store, int shard, PyObject *key, PyObject *mark, PyObject *stamp)
+{
+    uint64_t change = digest_of(mark) ^ digest_of(stamp); /* first: the dict may hold the last reference to mark */
+    if (PyDict_SetItem(PyList_GET_ITEM(store->entries, shard), key, stamp))
+        return -1;
+    ((uint64_t *)store->digests.buf)[shard] ^= change;
+    return 0;
+}
+
 static PyObject *told_of(int shard, PyObject *stamp, PyObject *record)
 {
     PyObject *number = PyLong_FromLong(shard), *told = number ? PyTuple_Pack(3, number, stamp, record) : NULL;
@@ -124,7 +141,7 @@ static Outcome note_string(Store *store, PyObject *key, PyObject *found)
         record = record_of(store, key, value, mark, stamp, (uint64_t)at_ms);
     if (record)
         told = told_of(shard, stamp, record);
-    if (told && !PyList_Append(found, told) && !PyDict_SetItem(entries, key, stamp) &&
+    if (told && !PyList_Append(found, told) && !set_mark(store, shard, key, mark, stamp) &&
         !PyDict_SetItem(seen, store->replica, stamp))
         outcome = DONE;
     Py_XDECREF(stamp);
@@ -137,7 +154,8 @@ static inline int is_row_of(PyObject *list, Py_ssize_t size) { return PyList_Che
 
 static int is_store(const Store *store)
 {
-    return is_row_of(store->slots, SLOTS) && is_row_of(store->entries, SHARDS) && is_row_of(store->seen, SHARDS);
+    return is_row_of(store->slots, SLOTS) && is_row_of(store->entries, SHARDS) && is_row_of(store->seen, SHARDS) &&
+           store->digests.len == SHARDS * (Py_ssize_t)sizeof(uint64_t);
 }
 
 static PyObject *note_strings(PyObject *Py_UNUSED(module), PyObject *args)
@@ -146,8 +164,8 @@ static PyObject *note_strings(PyObject *Py_UNUSED(module), PyObject *args)
     Py_ssize_t at = 0;
     unsigned long long time;
     Store store;
-    if (!PyArg_ParseTuple(args, "O!LKO!OO!OO", &PyDict_Type, &told, &store.number, &time, &PyBytes_Type, &store.replica,
-                          &store.slots, &PyDict_Type, &store.deadlines, &store.entries, &store.seen))
+    if (!PyArg_ParseTuple(args, "O!LKO!OO!OOw*", &PyDict_Type, &told, &store.number, &time, &PyBytes_Type, &store.replica,
+                          &store.slots, &PyDict_Type, &store.deadlines, &store.entries, &store.seen, &store.digests))
         return NULL;
     store.time = time;
     found = PyList_New(0);
@@ -159,6 +177,7 @@ static PyObject *note_strings(PyObject *Py_UNUSED(module), PyObject *args)
         if (outcome == FAILED || (outcome == UNUSUAL && PyDict_SetItem(rest, key, written)))
             break;
     }
+    PyBuffer_Release(&store.digests);
     if (!PyErr_Occurred())
         return Py_BuildValue("(NNK)", found, rest, (unsigned long long)store.time);
     Py_XDECREF(found);
@@ -245,7 +264,7 @@ static Outcome put_heard(Store *store, const Heard *heard, int slot, PyObject *s
             PyDict_GetItemWithError(store->deadlines, key))
             outcome = UNUSUAL;
         else if ((value = bytes_of(&heard->value)) && !PyDict_SetItem(dict, key, value) &&
-                 !PyDict_SetItem(entries, key, stamp))
+                 !set_mark(store, slot / SLOTS_A_SHARD, key, mark, stamp))
             outcome = DONE;
         if (outcome == DONE && store->ledger)
             ledger_stored(store->ledger, key, value);
@@ -307,14 +326,17 @@ static PyObject *hear_strings(PyObject *Py_UNUSED(module), PyObject *args)
     unsigned long long time, latest;
     Store store = {0};
     Outcome outcome = DONE;
-    if (!PyArg_ParseTuple(args, "O!nOKLKOO!OOO", &PyList_Type, &records, &at, &known, &latest, &store.number, &time,
-                          &store.slots, &PyDict_Type, &store.deadlines, &store.entries, &store.seen, &ledger))
+    if (!PyArg_ParseTuple(args, "O!nOKLKOO!OOw*O", &PyList_Type, &records, &at, &known, &latest, &store.number, &time,
+                          &store.slots, &PyDict_Type, &store.deadlines, &store.entries, &store.seen, &store.digests,
+                          &ledger))
         return NULL;
     store.ledger = ledger_or_null(ledger);
     store.time = time;
     found = PyList_New(0);
-    if (!found)
+    if (!found) {
+        PyBuffer_Release(&store.digests);
         return NULL;
+    }
     if (!is_store(&store) || (known != Py_None && !is_row_of(known, SHARDS)))
         outcome = UNUSUAL;
     while (outcome == DONE && at < PyList_GET_SIZE(records)) {
@@ -322,6 +344,7 @@ static PyObject *hear_strings(PyObject *Py_UNUSED(module), PyObject *args)
         outcome = PyBytes_CheckExact(record) ? hear_record(&store, known, record, found, &grown, latest) : UNUSUAL;
         at += outcome == DONE;
     }
+    PyBuffer_Release(&store.digests);
     if (!PyErr_Occurred())
         return Py_BuildValue("(nNnK)", at, found, grown, (unsigned long long)store.time);
     Py_DECREF(found);

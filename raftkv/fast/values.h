@@ -72,16 +72,10 @@ static uint64_t word_at(const unsigned char *at, Py_ssize_t size)
     return word;
 }
 
-static PyObject *murmur(PyObject *Py_UNUSED(module), PyObject *args)
+static inline uint64_t murmur_of(const unsigned char *at, Py_ssize_t size, uint64_t seed)
 {
     const uint64_t factor = 0xc6a4a7935bd1e995;
-    const unsigned char *at;
-    Py_ssize_t size;
-    unsigned long long seed;
-    uint64_t hash, word;
-    if (!PyArg_ParseTuple(args, "y#K", &at, &size, &seed))
-        return NULL;
-    hash = seed ^ (uint64_t)size * factor;
+    uint64_t word, hash = seed ^ (uint64_t)size * factor;
     for (; size >= 8; at += 8, size -= 8) {
         word = word_at(at, 8) * factor;
         hash = (hash ^ (word ^ word >> 47) * factor) * factor;
@@ -89,7 +83,17 @@ static PyObject *murmur(PyObject *Py_UNUSED(module), PyObject *args)
     if (size)
         hash = (hash ^ word_at(at, size)) * factor;
     hash = (hash ^ hash >> 47) * factor;
-    return PyLong_FromUnsignedLongLong(hash ^ hash >> 47);
+    return hash ^ hash >> 47;
+}
+
+static PyObject *murmur(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    const unsigned char *at;
+    Py_ssize_t size;
+    unsigned long long seed;
+    if (!PyArg_ParseTuple(args, "y#K", &at, &size, &seed))
+        return NULL;
+    return PyLong_FromUnsignedLongLong(murmur_of(at, size, seed));
 }
 
 /* ---------------------------------------------------------------- locate */

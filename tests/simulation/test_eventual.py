@@ -187,7 +187,7 @@ def a_sum_is_forgotten_before_all_have_heard(monkeypatch):
     forget = Exchange.forget
 
     def early(self, now):
-        self.store.bury(self.store.next_generation())
+        self.store.collect(self.store.next_generation(), 1000)
         forget(self, now)
 
     monkeypatch.setattr(Exchange, "forget", early)

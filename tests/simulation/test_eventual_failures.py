@@ -9,11 +9,12 @@ import pytest
 import raftkv.eventual.store
 from chaos.sim.eventual import DATABASE, EventualWorld, Node, command
 from raftkv.errors import InternalError, InvariantError, UnknownOutcomeError
-from raftkv.eventual import contents, rows
+from raftkv.eventual import contents, rows, states
 from raftkv.eventual.capture import Capture
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.entries import Entry
 from raftkv.eventual.saved import dump, load, replay
+from raftkv.eventual.shards import shard_of
 from raftkv.eventual.store import Store
 from raftkv.eventual.view import View
 from raftkv.store.zset import ZSet
@@ -216,7 +217,8 @@ def test_a_shard_with_a_quarantined_key_is_withheld_from_a_member_that_needs_it_
     for key in ("k", "{k}a", "elsewhere"):
         one.run("SET", key, "new")
     with monkeypatch.context() as patch:
-        inject(patch, raftkv.eventual.store, "row_of", lambda _number, view, key, _mark: key == b"k")
+        inject(patch, states, "row_of", lambda _number, view, key, _mark: key == b"k")
+        assert states.rows_of(one.store, shard_of(b"k")) is None
         assert None in one.digests()
     written_ms = world.wall.ms
     world.settle(0.2)
@@ -239,7 +241,7 @@ SITES = (
     (Cell, "merge"),
     (Entry, "tidy"),
     (rows, "_entry_row"),
-    (Entry, "bury"),
+    (Entry, "forget_sum"),
     (View, "put"),
     (View, "set"),
     (View, "touch"),

@@ -12,7 +12,7 @@ from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.states import merge, rows_of
 from raftkv.protocol.encoder import encode_command
 
-__all__ = ["DATABASE", "Node", "Wall", "plain"]
+__all__ = ["DATABASE", "Node", "Wall", "assert_digests_are_current", "plain"]
 
 
 class Node(sim.Node):
@@ -70,3 +70,10 @@ class Node(sim.Node):
             if other.store.seen[shard]:
                 rows = [decode_row(row) for row in rows_of(other.store, shard)]
                 merge(self.store, shard, rows, dict(other.store.seen[shard]))
+
+
+def assert_digests_are_current(node):
+    """The incremental digests equal those of a store that is built from this one's state."""
+    copy = Node(node.wall)
+    copy.copy_shards(node)
+    assert copy.store.views[DATABASE].digests == node.store.views[DATABASE].digests

@@ -13,7 +13,7 @@ from raftkv.eventual.operations import Change, Life, Operation, Part, encode
 from raftkv.fast import FORM
 from raftkv.machine.runner import Runner
 from raftkv.store.keyspace import Keyspace
-from tests.unit.eventual_nodes import DATABASE, Node, Wall, plain
+from tests.unit.eventual_nodes import DATABASE, Node, Wall, assert_digests_are_current, plain
 
 KEYS = ("a", "b", "{a}c")
 WORDS = ("x", "y", "z")
@@ -63,6 +63,8 @@ def same(nodes):
     contents = [node.content() for node in nodes]
     assert all(one == contents[0] for one in contents)
     assert len({tuple(node.digests()) for node in nodes}) == 1
+    for node in nodes:
+        assert_digests_are_current(node)
 
 
 # ------------------------------------------------------------------ one node

@@ -1,0 +1,49 @@
+"""Digests for anti-entropy.
+
+A shard's digest has two parts. The first is the XOR of the hashes of all live writes, sums, births and deadlines, by
+their stamps; it is updated with every change (:meth:`Content.set_mark`, :meth:`View.set_mark`). The second is computed
+on demand from a bounded sample of the values that commands see, so it also notices a value that changed without a write.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from xxhash import xxh3_64_intdigest
+
+from raftkv.eventual.contents import LIST, PLAIN, Content
+from raftkv.eventual.operations import encode
+from raftkv.eventual.shards import SHARD_BITS
+from raftkv.eventual.view import View
+
+SAMPLE_KEYS: Final = 128
+"""Most keys in a sample of one database."""
+SAMPLE_ELEMENTS: Final = 16
+SAMPLE_BYTES: Final = 256
+"""Of a larger container a sample covers the length; of a longer string, the length and so many bytes."""
+
+
+def sample(number: int, view: View, shard: int, turn: int) -> int:
+    """The hash of values and deadlines in some slots of a shard, starting at the slot that ``turn`` selects."""
+    slots, left, total = 1 << SHARD_BITS, SAMPLE_KEYS, 0
+    for offset in range(slots if view.entries[shard] else 0):
+        bucket = view.bucket(shard * slots + (turn + offset) % slots)
+        if bucket and len(bucket) <= left:
+            left -= len(bucket)
+            for key, value in bucket.items():
+                total ^= xxh3_64_intdigest(encode((number, _head(key), view.expiries.get(key), _summary(value))))
+    return total
+
+
+def _head(value: Any) -> Any:
+    return (len(value), value[:SAMPLE_BYTES]) if type(value) is bytes else value
+
+
+def _summary(value: Any) -> Any:
+    if type(value) not in PLAIN:
+        return _head(value)
+    if len(value) > SAMPLE_ELEMENTS:
+        return value.kind, len(value)
+    content: Content = value
+    elements = value.places if value.kind == LIST else sorted(getattr(value, "scores", value))
+    return value.kind, [(_head(element), _head(content.shown(element))) for element in elements]

@@ -1,0 +1,50 @@
+"""Frees deleted values in bounded steps. Dropping a million objects at once would stop the node."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from typing import Any, Final
+
+from raftkv.store.sets import IndexedSet
+from raftkv.store.zset import ZSet
+
+BATCH: Final = 64
+"""Objects freed for one unit of a budget."""
+
+
+class Garbage:
+    """Collections that are no longer reachable from any key. They are emptied from the end, nested ones too."""
+
+    def __init__(self) -> None:
+        self._pending: deque[Iterator[None]] = deque()
+
+    def __bool__(self) -> bool:
+        return bool(self._pending)
+
+    def add(self, steps: Iterator[None]) -> None:
+        """Queue an iterator of which each step frees about :data:`BATCH` objects."""
+        self._pending.append(steps)
+
+    def release(self, budget: int) -> None:
+        """Run up to ``budget`` steps."""
+        pending = self._pending
+        for _ in range(budget):
+            if pending and next(pending[0], True):
+                pending.popleft()
+
+
+def drain(collection: Any) -> Iterator[None]:
+    """Empty a dict, list, deque, set or sorted set, bypassing the methods of a subclass."""
+    if isinstance(collection, IndexedSet | ZSet):
+        for part in collection.frame():
+            if type(part) in (dict, list):
+                yield from drain(part)
+        return
+    pop: Any = (
+        dict.popitem if isinstance(collection, dict) else deque.pop if isinstance(collection, deque) else list.pop
+    )
+    while collection:
+        for _ in range(min(len(collection), BATCH)):
+            pop(collection)
+        yield

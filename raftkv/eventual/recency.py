@@ -1,0 +1,52 @@
+"""Finds the latest writes of a large container without scanning it."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from raftkv.eventual.stamps import Stamp, Vector, contains, hear
+
+CHUNK: Final = 256
+"""Writes between two checkpoints."""
+SHARE: Final = 8
+"""The journal holds about one write for so many elements of the container."""
+
+
+class Recency:
+    """A bounded journal of the elements written last, in chunks.
+
+    Each chunk starts with a checkpoint: a version vector that covers every write before the chunk.
+    """
+
+    __slots__ = ("bound", "chunks", "top")
+
+    def __init__(self) -> None:
+        self.bound: Vector = {}
+        """Covers every write so far."""
+        self.top: tuple[Stamp, bytes] = (b"", b"")
+        """The highest stamp so far, and its element."""
+        self.chunks: deque[tuple[Vector, list[bytes]]] = deque([({}, [])])
+
+    def note(self, element: bytes, stamp: Stamp, size: int) -> None:
+        """Record a write to a container of ``size`` elements."""
+        chunks = self.chunks
+        if len(chunks[-1][1]) >= CHUNK:
+            chunks.append((dict(self.bound), []))
+            while len(chunks) > 2 + size // (CHUNK * SHARE):
+                chunks.popleft()
+        chunks[-1][1].append(element)
+        hear(self.bound, stamp)
+        if stamp >= self.top[0]:
+            self.top = (stamp, element)
+
+    def since(self, context: Vector) -> list[bytes] | None:
+        """The elements that may have a write that ``context`` does not cover. None if the journal is too short."""
+        found: list[bytes] = []
+        if contains(context, self.bound):
+            return found
+        for checkpoint, elements in reversed(self.chunks):
+            found += elements
+            if contains(context, checkpoint):
+                return found
+        return None
