@@ -115,7 +115,11 @@ def _add(ctx: Context, argv: Argv, *, incr: bool) -> Reply:
         before = target.score(member)
         # Only INCR can raise here, and INCR has one pair: nothing was changed before.
         score = options.score(before, given)
-        if score is None or score == before:
+        if score is None:
+            continue
+        if score == before:
+            if ctx.db.eventual:  # still a write there: it wins over a concurrent removal
+                target.add(member, score)
             continue
         target.add(member, score)
         added += before is None

@@ -50,6 +50,8 @@ STUCK_S: Final = 1.0
 """When nothing arrives there for so long, a message that does not leave is an error; else there is only much to do."""
 BEAT_S: Final = 0.2
 """Between two messages while there is nothing new: others forget what is over when all have passed that moment."""
+APPLIED_A_STEP: Final = 200
+"""Keys or elements that received operations may touch before clients are served again. Plain strings do not count."""
 
 
 class Exchange:
@@ -71,6 +73,8 @@ class Exchange:
         self._inbox: deque[tuple[str, Peer, Message]] = deque()
         """Messages that wait for the end of a merge. None is confirmed, so the senders' windows bound them."""
         store.staged.clear()  # transfers that a crash interrupted
+        self._applied = 0
+        """The cost of the operations received since the last step."""
         self._behind_since: int | None = None
         """The feed's head when the last step of expiry left keys that are due."""
 
@@ -149,6 +153,10 @@ class Exchange:
                 peer.reached = peer.marks.popleft()[1]
         if not self._take(peer, message, now) or peer.known is None:
             return
+        if message.operations:  # the rest follows in the next step
+            peer.heard -= 1
+            self._inbox.appendleft((name, peer, message))
+            return
         for shard, stamps in message.shards.items():
             join(peer.known[shard], stamps)
         peer.inform.update(message.ask)
@@ -158,8 +166,8 @@ class Exchange:
             if self.retention.note_caught_up(name, message.clock_ms, message.absent, now) == "abandoned":
                 self._force_full_sync(now)
         peer.whole |= {shard: None for shard in message.wants if shard not in self.store.withheld}
-        if message.check is not None:
-            self._compare(name, peer, message.check, now)
+        if message.probe is not None:
+            self._compare(name, peer, message.probe, now)
         if message.hurry or peer.heard - peer.answered >= WINDOW // 4:
             self._tell(name, peer, Message(0, 0), now)
 
@@ -191,7 +199,7 @@ class Exchange:
         return peer.up and peer.known is not None
 
     def _join(self, peer: Peer, message: Message, now: float, raws: list[bytes]) -> None:
-        """Apply a message. ``raws`` collects the records of what has taken effect."""
+        """Apply a message, and leave in it the operations that must wait. ``raws`` collects what has taken effect."""
         store = self.store
         latest = store.clock.wall_ms() + self.limits.skew_ms
         operations, at = message.operations, 0
@@ -200,7 +208,7 @@ class Exchange:
             if told:
                 raws += [raw for _, _, raw in told]
                 self.feed.add(told)
-            if at == len(operations):
+            if at == len(operations) or self._applied >= APPLIED_A_STEP:
                 break
             raw = operations[at]
             at += 1
@@ -212,11 +220,13 @@ class Exchange:
             if operation.needs(store.seen[operation.place]) is not None:
                 self._begin_anew(peer, now)
                 break
+            self._applied += store.cost(operation)
             if store.receive(operation):
                 raws.append(raw)
                 self.feed.add([(operation.place, operation.stamp, raw)])
             if peer.known is not None:
                 hear(peer.known[operation.place], operation.stamp)
+        message.operations = operations[at:]  # states and chunks come in messages without operations
         for state in message.states:
             self.adopt(state)
             self._announce_floor(state.shard, now, peer)
@@ -257,7 +267,7 @@ class Exchange:
             name, peer, message = self._inbox.popleft()
             if self.peers.get(name) is peer:
                 self._handle(name, peer, message, now)
-                if message.chunk is not None or message.operations:
+                if message.chunk is not None or self._applied >= APPLIED_A_STEP:
                     return
 
     def _announce_floor(self, shard: int, now: float, source: Peer | None = None) -> None:
@@ -319,6 +329,7 @@ class Exchange:
     # ------------------------------------------------------------ what goes
     def step(self, now: float) -> None:
         """Tell every member what it lacks; after each write, and now and then."""
+        self._applied = 0
         if self._merge is not None or self._inbox:
             self._work_off(now)
         if self._merge is not None:
@@ -380,7 +391,7 @@ class Exchange:
                 message.clock_ms, message.passed = self.store.clock.now_ms, peer.head
                 members = self.retention.members
                 message.absent = {other: members[other].contact_ms for other, one in self.peers.items() if not one.up}
-                message.check = self._question(peer, now)
+                message.probe = self._question(peer, now)
             if not self._tell(name, peer, message, now):
                 return
             peer.marks.append((peer.sent, head or peer.reached))
@@ -494,10 +505,11 @@ class Exchange:
         peer.checked_s = now
         for _ in range(SHARDS):
             peer.shard = (peer.shard + 1) % SHARDS
+            peer.turn += not peer.shard
             if self.store.seen[peer.shard]:
                 vector = sorted(self.store.seen[peer.shard].values())
-                digest = self.store.digest(peer.shard)
-                return None if digest is None else Check(peer.shard, vector, digest)
+                digest = self.store.digest(peer.shard, peer.turn)
+                return None if digest is None else Check(peer.shard, vector, digest, peer.turn)
         return None
 
     def _compare(self, name: str, peer: Peer, check: Check, now: float) -> None:
@@ -505,14 +517,14 @@ class Exchange:
         shard = check.shard
         if sorted(self.store.seen[shard].values()) != check.vector:
             return
-        if self.store.digest(shard) not in (None, check.digest):
+        if self.store.digest(shard, check.turn) not in (None, check.digest):
             self.counters.repaired += 1
             peer.whole[shard] = None
             self._tell(name, peer, Message(0, 0, wants=[shard]), now)
 
     # ------------------------------------------------------------ forgetting
     def forget(self, now: float) -> bool:
-        """What is over is forgotten when all members have heard of it. True: call again soon, more keys may be due."""
+        """What is over is forgotten when all members have heard of it. True: call again soon, more is to be done."""
         if self._merge is not None:
             return False
         # While behind, also remove one key for each operation since the last step, or writes could outrun expiry.
@@ -521,9 +533,9 @@ class Exchange:
         if removed:
             self.publish(removed)
         self._behind_since = self.feed.head if more else None
-        self.retention.collect(self.peers, self.feed.head, self.publish)
+        unfinished = self.retention.collect(self.peers, self.feed.head, self.publish)
         self.feed.spare_bytes = self.retention.budget_bytes
-        return more
+        return more or unfinished
 
 
 def _operation(raw: bytes) -> Operation:

@@ -17,7 +17,7 @@ from typing import TypeAlias
 
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.chunks import Chunk, cell_count, scan
-from raftkv.eventual.contents import LIST
+from raftkv.eventual.contents import LARGE, LIST
 from raftkv.eventual.entries import Entry
 from raftkv.eventual.operations import BIRTH, KeyRow, Operation, Told, decode_operation, decode_row
 from raftkv.eventual.rows import merge_entry
@@ -159,7 +159,6 @@ class Merge:
             (kind, ((one.element, Cell.of(one)) for _, cells in same for one in cells))
             for kind, same in groupby(parts, itemgetter(0))
         )
-        tombstones = False
         for kind, cells in chain(received, ((kind, iter(())) for kind in list(live.contents))):
             if kind in built.contents:
                 continue
@@ -167,20 +166,22 @@ class Merge:
             for pair in self._pairs(number, key, kind, cells, content.marks):
                 if pair is not None:
                     element, ours, theirs = pair
-                    cell = Cell(dict(ours.writes), dict(ours.sums))
+                    cell = Cell(dict(ours.writes), dict(ours.sums), queued=ours.queued)
                     cell.merge(theirs, mine, self._base)
                     content.put(element, cell)
-                    tombstones = tombstones or not all(one.alive for one in cell.sums.values())
                 yield 1
         for operation in chain(missing, self._local.setdefault((number, key), [])):  # the latter may grow meanwhile
             built.apply(operation, view.home)
-            tombstones = tombstones or operation.cuts
             yield 1
         for flush in self._flushes:
             if flush.database == number:
                 built.wipe(_vector(flush.context))
         if view.quarantined.get(key) in (None, held):
-            store.settle(number, view, key, built, cut=tombstones)
+            replaced = store.opened(view, key, self.shard)
+            store.settle(number, view, key, built)
+            for content in replaced.contents.values():
+                if len(content.marks) >= LARGE:
+                    view.home.garbage.add(content.drained())
 
     def _pairs(
         self, number: int, key: bytes, kind: int, received: Iterator[tuple[bytes, Cell]], merged: dict[bytes, object]

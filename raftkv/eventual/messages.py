@@ -22,6 +22,8 @@ class Check(msgspec.Struct, array_like=True, gc=False):
     shard: ShardNumber
     vector: list[Stamp]
     digest: bytes
+    turn: int = 0
+    """Selects the sample of values that the digest covers."""
 
 
 class Message(msgspec.Struct, array_like=True, gc=False):
@@ -43,6 +45,7 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     head: int = 0
     """How far these operations bring the receiver in the sender's feed."""
     check: Check | None = None
+    """Sent by earlier releases and ignored: their digests are computed differently."""
     wants: list[ShardNumber] = []
     """Shards that the other shall send whole."""
     hurry: bool = False
@@ -55,6 +58,7 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     """With ``clock_ms``: the members that the sender is not connected to, and the last contact with each."""
     chunk: Chunk | None = None
     """In place of ``states``, from cluster version 4 on."""
+    probe: Check | None = None
 
 
 _decode: Final = msgspec.msgpack.Decoder(Message).decode

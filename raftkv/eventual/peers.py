@@ -83,6 +83,8 @@ class Peer:
     moved_s: float = 0.0
     checked_s: float = 0.0
     shard: int = 0
+    turn: int = 0
+    """How often all shards were compared."""
     restore_at_s: float = 0.0
     restore_gap_s: float = RESTORE_FIRST_S
 

@@ -68,6 +68,8 @@ class Retention:
         self._started_ms = self._peek_ms()
         self._generations: deque[tuple[int, int]] = deque()
         """Pairs of a feed position and the generation of tombstones that ended there."""
+        self._collectable = 0
+        """The newest generation that every awaited member has passed."""
         self._expired: OrderedDict[tuple[int, bytes], int] = OrderedDict()
         """Expired keys that are kept for absent members, and their sizes."""
         self._expired_bytes = 0
@@ -191,12 +193,15 @@ class Retention:
         self._review_keys = max(self._review_keys - most, 0)
         self._review_tombstones = max(self._review_tombstones - most, 0)
 
-    def collect(self, peers: Mapping[str, Progress], head: int, publish: Callable[[list[Told]], None]) -> None:
-        """Collect the tombstones that every awaited member has passed. ``head`` is the feed's."""
+    def collect(self, peers: Mapping[str, Progress], head: int, publish: Callable[[list[Told]], None]) -> bool:
+        """Collect some tombstones that every awaited member has passed. ``head`` is the feed's. True if more remain."""
         awaited = [peer for name, peer in peers.items() if self.members[name].stage in ("present", "awaited")]
         passed = min((peer.passed for peer in awaited), default=head)
         if generation := self._store.next_generation():
             self._generations.append((head, generation))
         while self._generations and self._generations[0][0] <= passed:
-            if cleared := self._store.bury(self._generations.popleft()[1], self._horizon_ms()):
-                publish(cleared)
+            self._collectable = self._generations.popleft()[1]
+        cleared, more = self._store.collect(self._collectable, EXPIRED_A_STEP, self._horizon_ms())
+        if cleared:
+            publish(cleared)
+        return more

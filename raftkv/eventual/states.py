@@ -91,9 +91,9 @@ def merge_row(store: Store, view: View, row: KeyRow, mine: Vector, theirs: Vecto
     if known is None and (alone := row.plain) is not None:
         stamp, value = alone
         if not covers(mine, stamp):
-            view.entries[shard][key] = stamp
+            view.set_mark(shard, key, stamp)
             view.put(key, value, 0)
         return
     entry = store.opened(view, key, shard)
     merge_entry(entry, row, mine, theirs, view.home)
-    store.settle(number, view, key, entry, cut=entry.counted)
+    store.settle(number, view, key, entry)

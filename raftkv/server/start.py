@@ -39,8 +39,9 @@ if TYPE_CHECKING:
 
 EXIT_STOPPED: Final = 0
 EXIT_REFUSED: Final = 2
-GC_GENERATIONS: Final = (50_000, 20, 50)
-"""Collections are rare: the state holds no cycles, and a full one over a million objects stops the node."""
+GC_GENERATIONS: Final = (50_000, 1, 350)
+"""Full collections are rare: the state holds no cycles, and one over a million objects stops the node. The middle
+generation is kept small for the same reason."""
 
 
 def run(settings: Settings) -> int:
