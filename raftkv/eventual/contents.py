@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import compress
-from typing import Any, ClassVar, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias, cast
 
 from raftkv.eventual.cells import SCORES, TEXTS, Cell, Numbers, shown
 from raftkv.eventual.garbage import Garbage, drain
@@ -50,7 +50,8 @@ class Home:
 class Content:
     """What the kinds have in common. ``marks`` has an element's only write by its stamp alone, else its cell."""
 
-    __slots__ = ()
+    if not TYPE_CHECKING:  # each kind declares the slots, beside those of its plain type
+        __slots__ = ()
 
     kind: ClassVar[int]
     numbers: ClassVar[Numbers] = TEXTS

@@ -30,7 +30,11 @@ class Garbage:
         """Run up to ``budget`` steps."""
         pending = self._pending
         for _ in range(budget):
-            if pending and next(pending[0], True):
+            if not pending:
+                break
+            try:
+                next(pending[0])
+            except StopIteration:
                 pending.popleft()
 
 
