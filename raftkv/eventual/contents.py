@@ -455,24 +455,29 @@ class Elements(deque[bytes], Content):
             deque.__delitem__(self, at)
 
     def append(self, value: bytes) -> None:
-        place = place_between(b"", b"", self.home.clock.next())
-        self._note(place, None)
-        self.places.append(place)
-        deque.append(self, value)
+        self.extend((value,))
 
     def appendleft(self, value: bytes) -> None:
-        place = place_between(b"", b"\x01", self.home.clock.next())
-        self._note(place, None)
-        self.places.appendleft(place)
-        deque.appendleft(self, value)
+        self.extendleft((value,))
 
     def extend(self, values: Iterable[bytes]) -> None:
-        for value in values:
-            self.append(value)
+        for place, value in self._placed(values, left=False):
+            self.places.append(place)
+            deque.append(self, value)
 
     def extendleft(self, values: Iterable[bytes]) -> None:
-        for value in values:
-            self.appendleft(value)
+        for place, value in self._placed(values, left=True):
+            self.places.appendleft(place)
+            deque.appendleft(self, value)
+
+    def _placed(self, values: Iterable[bytes], *, left: bool) -> Iterator[tuple[bytes, bytes]]:
+        """New places at one end. Those of one push share a prefix, so that a concurrent push cannot come between them."""
+        row, clock, right = list(values), self.home.clock, b"\x01" if left else b""
+        prefix = place_between(b"", right, clock.next()) if len(row) > 1 else b""
+        for value in row:
+            place = prefix + place_between(b"", right, clock.next())
+            self._note(place, None)
+            yield place, value
 
     def insert(self, at: int, value: bytes) -> None:
         left = self.places[at - 1] if at else b""

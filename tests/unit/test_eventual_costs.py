@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sys
+from itertools import pairwise
 
 import pytest
 
+from chaos.sim.eventual import EventualWorld
 from raftkv.eventual.shards import shard_of
 from tests.unit.eventual_nodes import DATABASE, Node, Wall, assert_digests_are_current
 
@@ -173,3 +175,26 @@ def test_an_addition_that_changes_nothing_wins_over_a_concurrent_removal(add, re
     one.hear(two)
     two.hear(one)
     assert one.content() == two.content() == before
+
+
+@pytest.mark.parametrize(("push", "rows"), [("RPUSH", (b"abcd", b"cdab")), ("LPUSH", (b"badc", b"dcba"))])
+def test_pushes_of_the_same_millisecond_do_not_interleave(push, rows):
+    one, two = pair()
+    one.run(push, "k", "a", "b")
+    two.run(push, "k", "c", "d")
+    one.hear(two)
+    assert b"".join(one.run("LRANGE", "k", 0, -1)) in rows
+
+
+def test_a_received_flush_is_applied_in_steps():
+    world = EventualWorld(1, nodes=2)
+    one, two = world.members.values()
+    one.run("MSET", *range(4000))
+    world.settle(0.2)
+    one.run("FLUSHDB")
+    sizes = [2000]
+    for _ in range(100):
+        world.step()
+        sizes.append(two.store.views[DATABASE].size)
+    assert sizes[-1] == 0
+    assert max(before - after for before, after in pairwise(sizes)) < 500
