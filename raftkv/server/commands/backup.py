@@ -67,7 +67,7 @@ async def _eventual_part(node: Node) -> tuple[OpenSnapshot | None, dict[bytes, R
     """
     if node.eventual is None or not node.eventual.store.views or node.machine.cluster_version < V4:
         return None, {}
-    from raftkv.server.eventual.backup import catch_up, write_snapshot
+    from raftkv.server.eventual import catch_up, write_snapshot
 
     store = node.eventual.store
     missing = await catch_up(node.eventual.exchange, node.calls)
