@@ -29,6 +29,9 @@ from chaos.workloads import EVENTUAL_DATABASE, READS, Mixed, Session, Workload
 
 PAUSE_S: Final = 0.004
 """Between two operations of a client: the load shall leave the machine room to elect leaders."""
+FINAL_READ_WITHIN_S: Final = 30.0
+"""How long a final read is retried. Without it the key's verdict is unknown."""
+RETRY_S: Final = 0.1
 
 
 @dataclass(slots=True)
@@ -151,16 +154,22 @@ class Load:
         """Read every key of the history once more, from one node, and return the whole history.
 
         ``eventual``: of those databases, else of the linearizable ones. ``process`` reads (default: the one after all clients).
+        A failed read is retried. If the node does not recover, the remaining keys get one attempt each.
         """
         database = EVENTUAL_DATABASE if eventual else 0
         reader = PlainClient([address], 0, threading.Event(), database=database, password=self.password, user=self.user)
         number = self.clients if process is None else process
         rng = Random(self.seed)  # noqa: S311 -- reproducible, no secret
         last = Session(number, self.clients, reader, rng, self.recorder, self.findings, self._count)
+        deadline = time.monotonic() + FINAL_READ_WITHIN_S
         for model, key in sorted({(one.model, one.key) for one in self.recorder.operations()}):
             reading = READS[model]
-            if reading.eventual == eventual:
-                reading.read(last, model, key)
+            if reading.eventual != eventual:
+                continue
+            while not (replied := reading.read(last, model, key)) and time.monotonic() < deadline:
+                time.sleep(RETRY_S)
+            if replied:
+                deadline = time.monotonic() + FINAL_READ_WITHIN_S
         reader.close()
         return self.recorder.operations()
 

@@ -73,6 +73,13 @@ INTEGERS: Final = Shape(
 )
 BOOLEAN: Final = Shape("true or false", lambda value: type(value) in {bool, int} and value in {0, 1})
 TTL: Final = Shape("a TTL in milliseconds", lambda value: type(value) in {int, float} and 0 <= value < 2**63)
+TEXT: Final = Shape("a string", lambda value: type(value) is str)
+TEXTS: Final = Shape(
+    "a list of strings", lambda value: isinstance(value, list | tuple) and all(map(TEXT.matches, value))
+)
+FIELDS: Final = Shape(
+    "an object of strings", lambda value: type(value) is dict and all(map(TEXT.matches, value.values()))
+)
 
 
 class Signature(NamedTuple):
@@ -121,6 +128,29 @@ SIGNATURES: Final[dict[str, dict[str, Signature]]] = {
         "remove": Signature(VALUE, optional(BOOLEAN)),
     },
     "latest": {"read": _read(VALUE), "write": Signature(ELEMENT, IGNORED)},
+    "eventual-ttl": {
+        "read": _read(INTEGER),
+        "write": Signature(TTL, IGNORED),
+        "expire": Signature(INTEGER, INTEGER),
+        "persist": Signature(IGNORED, INTEGER),
+    },
+    "eventual-list": {
+        "read": _read(TEXTS),
+        "observe": Signature(IGNORED, TEXTS),
+        "clear": Signature(IGNORED, TEXTS),
+        "append": Signature(TEXTS, optional(TEXT)),
+        "prepend": Signature(TEXTS, optional(TEXT)),
+        "pop": Signature(IGNORED, optional(TEXT)),
+        "remove": Signature(TEXT, INTEGER),
+        "replace": Signature(row(TEXT, TEXT), INTEGER),
+    },
+    "eventual-hash": {
+        "read": _read(FIELDS),
+        "clear": Signature(IGNORED, FIELDS),
+        "write": Signature(row(TEXT, TEXT), optional(TEXT)),
+        "remove": Signature(TEXT, optional(TEXT)),
+        "add": Signature(row(TEXT, INTEGER), IGNORED),
+    },
 }
 
 

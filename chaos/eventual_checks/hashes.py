@@ -10,7 +10,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from chaos.checker import Violation
-from chaos.eventual_checks.replicas import Register, Write, divergence, final_reads
+from chaos.convergence import final_reads
+from chaos.eventual_checks.replicas import Register, Write, divergence
 from chaos.history import Operation
 
 

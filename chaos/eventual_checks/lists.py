@@ -11,7 +11,8 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 from chaos.checker import Violation
-from chaos.eventual_checks.replicas import divergence, final_reads
+from chaos.convergence import final_reads
+from chaos.eventual_checks.replicas import divergence
 from chaos.history import Operation
 
 

@@ -6,18 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from chaos.checker import UndecidedError, Violation
+from chaos.checker import Violation
 from chaos.history import Operation
-
-
-def final_reads(history: Sequence[Operation]) -> list[Operation]:
-    """Return each process's last read after all writes. Raises UndecidedError if there is none, or one has no reply."""
-    writes = [one for one in history if one.action != "read" and one.outcome != "fail"]
-    quiet = max((one.completed if one.outcome == "ok" else one.invoked for one in writes), default=0.0)
-    last = list({one.process: one for one in history if one.action == "read" and one.invoked >= quiet}.values())
-    if not last or any(one.outcome != "ok" for one in last):
-        raise UndecidedError("the final reads are missing or incomplete")
-    return last
 
 
 def divergence(key: str, reads: Sequence[Operation]) -> Iterator[Violation]:

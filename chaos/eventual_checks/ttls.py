@@ -13,7 +13,8 @@ from operator import ge
 from typing import Final
 
 from chaos.checker import UndecidedError, Violation
-from chaos.eventual_checks.replicas import Register, Write, divergence, final_reads
+from chaos.convergence import final_reads
+from chaos.eventual_checks.replicas import Register, Write, divergence
 from chaos.history import Operation
 from chaos.workloads.eventual import MISSING, NO_TTL, SHORT
 

@@ -44,7 +44,7 @@ def checks_of(findings: Iterable[Finding]) -> list[dict[str, Any]]:
     return [
         {
             "name": one.model, "about": one.promise, "verdict": one.answer, "judged": one.judged, "seconds": round(one.seconds, 2),
-            "note": f"undecided: {', '.join(one.undecided[:5])}" if one.undecided else "",
+            "note": one.note,
         }
         for one in findings
     ]  # fmt: skip

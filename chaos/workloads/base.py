@@ -104,9 +104,16 @@ class Reading(NamedTuple):
     transient: tuple[Any, ...] = ()
     """Results that change without a write, as of a key about to expire. The final reads wait until they are gone."""
 
-    def read(self, session: Session, model: Model, key: str) -> None:
-        """Record it as a read."""
-        session.ask(model, "read", key, None, self.words(key), self.shape)
+    def read(self, session: Session, model: Model, key: str) -> bool:
+        """Record it as a read. Returns whether the node replied."""
+        replies = []
+
+        def shape(reply: Any) -> Any:
+            replies.append(reply)
+            return self.shape(reply)
+
+        session.ask(model, "read", key, None, self.words(key), shape)
+        return bool(replies)
 
 
 def texts(reply: Any) -> list[str | None]:

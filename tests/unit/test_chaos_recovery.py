@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from itertools import pairwise
+from itertools import count, pairwise
 from unittest import mock
 
 import pytest
 
+from chaos.clients import RefusedError
+from chaos.judges import judge
+from chaos.load import Load
 from chaos.report.plots import Axis
 from chaos.report.results import Fault
 from chaos.run.nemeses import Nemesis
+from chaos.run.results import checks_of
 from chaos.run.runner import Plan, Run
 
 RECOVERY_S = 30.0
@@ -39,3 +43,17 @@ def test_a_fault_includes_its_recovery(recovers, tmp_path):
     assert bool(run.troubles) != recovers
     last = run.faults[-1]
     assert Axis(500, []).lasted(Fault(**last._asdict()))[1] == (last.end if recovers else 500)
+
+
+@pytest.mark.parametrize(("failures", "answer"), [(3, "ok"), (10_000, "unknown")])
+def test_a_failed_final_read_is_retried(failures, answer):
+    load = Load(["unused:1"])
+    load.recorder.invoke(0, "tally", "add", "k", 2).ok(None)
+    reader = mock.Mock(**{"call.side_effect": [RefusedError("LOADING")] * failures + [b"2"]})
+    with (
+        mock.patch("chaos.load.PlainClient", return_value=reader),
+        mock.patch("chaos.load.time", monotonic=count().__next__),
+    ):
+        (row,) = checks_of(judge(load.read_all("unused:1", eventual=True)))
+    assert row["verdict"] == answer
+    assert ("k (the final read of process 20 got no reply)" in row["note"]) == (answer == "unknown")
