@@ -122,7 +122,7 @@ class PlainClient:
             except (redis.exceptions.RedisError, OSError) as error:
                 found.close()
                 if self._stopped.wait(0.02):
-                    raise RefusedError("stopped") from error
+                    raise RefusedError(f"{self._address}: {error}") from error
             else:
                 self._redis = found
         return self._redis

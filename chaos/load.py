@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -20,6 +22,7 @@ from chaos.clients import (
     REDIS_TIMEOUT_S,
     Client,
     Doubt,
+    DoubtError,
     OwnClient,
     PlainClient,
     RefusedError,
@@ -29,9 +32,10 @@ from chaos.workloads import EVENTUAL_DATABASE, READS, Mixed, Session, Workload
 
 PAUSE_S: Final = 0.004
 """Between two operations of a client: the load shall leave the machine room to elect leaders."""
-FINAL_READ_WITHIN_S: Final = 30.0
-"""How long a final read is retried. Without it the key's verdict is unknown."""
+RETRY_WITHIN_S: Final = 60.0
+"""How long a step before or after the load is retried, so that one election or slow reply does not decide the verdict."""
 RETRY_S: Final = 0.1
+PEEK_BATCH: Final = 200
 
 
 @dataclass(slots=True)
@@ -69,11 +73,11 @@ class Load:
 
     # ------------------------------------------------------------ life
     def start(self) -> Load:
-        """Raises RefusedError when a workload cannot be prepared."""
+        """Raises TimeoutError when a workload cannot be prepared."""
         for kind in self.workloads:
             session = self._session(self.clients, kind, plain=True)
-            kind.prepare(session)
-            session.client.close()
+            with closing(session.client):
+                _retry(partial(_prepare, kind, session), f"preparing the workload {kind.name}")
         for number in range(self.clients):
             turn, place = divmod(number, len(self.workloads))
             kind = self.workloads[place]
@@ -154,31 +158,48 @@ class Load:
         """Read every key of the history once more, from one node, and return the whole history.
 
         ``eventual``: of those databases, else of the linearizable ones. ``process`` reads (default: the one after all clients).
-        A failed read is retried. If the node does not recover, the remaining keys get one attempt each.
+        A failed read is retried. Raises TimeoutError if the node does not reply at all.
         """
-        database = EVENTUAL_DATABASE if eventual else 0
-        reader = PlainClient([address], 0, threading.Event(), database=database, password=self.password, user=self.user)
         number = self.clients if process is None else process
         rng = Random(self.seed)  # noqa: S311 -- reproducible, no secret
-        last = Session(number, self.clients, reader, rng, self.recorder, self.findings, self._count)
-        deadline = time.monotonic() + FINAL_READ_WITHIN_S
-        for model, key in sorted({(one.model, one.key) for one in self.recorder.operations()}):
-            reading = READS[model]
-            if reading.eventual != eventual:
-                continue
-            while not (replied := reading.read(last, model, key)) and time.monotonic() < deadline:
-                time.sleep(RETRY_S)
-            if replied:
-                deadline = time.monotonic() + FINAL_READ_WITHIN_S
-        reader.close()
+        with closing(self._reader(address, EVENTUAL_DATABASE if eventual else 0)) as reader:
+            last = Session(number, self.clients, reader, rng, self.recorder, self.findings, self._count)
+            for model, key in sorted({(one.model, one.key) for one in self.recorder.operations()}):
+                reading = READS[model]
+                if reading.eventual == eventual:
+                    _retry(partial(reading.read, last, model, key), f"reading {key} from {address}")
         return self.recorder.operations()
 
     def peek(self, address: str, keys: Sequence[tuple[Model, str]]) -> list[Any]:
-        """What eventual databases hold at one node, without a note of it."""
-        reader = PlainClient(
-            [address], 0, threading.Event(), database=EVENTUAL_DATABASE, password=self.password, user=self.user
-        )
-        try:
-            return [READS[model].shape(reader.call(*READS[model].words(key))) for model, key in keys]
-        finally:
-            reader.close()
+        """Return what eventual databases hold at one node, without recording it. Raises RefusedError and DoubtError."""
+        found = []
+        with closing(self._reader(address, EVENTUAL_DATABASE)) as reader:
+            for first in range(0, len(keys), PEEK_BATCH):
+                some = keys[first : first + PEEK_BATCH]
+                replies = reader.batch([READS[model].words(key) for model, key in some], atomic=False)
+                for (model, key), reply in zip(some, replies, strict=True):
+                    if isinstance(reply, Exception):
+                        raise RefusedError(f"reading {key} from {address}: {reply}") from reply
+                    found.append(READS[model].shape(reply))
+        return found
+
+    def _reader(self, address: str, database: int) -> PlainClient:
+        """Return a client of one node that reports a failure to connect, where the others keep trying."""
+        stopped = threading.Event()
+        stopped.set()
+        return PlainClient([address], 0, stopped, database=database, password=self.password, user=self.user)
+
+
+def _prepare(kind: type[Workload], session: Session) -> bool:
+    with suppress(RefusedError, DoubtError):
+        kind.prepare(session)
+        return True
+    return False
+
+
+def _retry(attempt: Callable[[], bool], what: str) -> None:
+    deadline = time.monotonic() + RETRY_WITHIN_S
+    while not attempt():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"{what} did not succeed within {RETRY_WITHIN_S:g} s")
+        time.sleep(RETRY_S)

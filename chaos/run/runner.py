@@ -93,7 +93,8 @@ class Run:
                 self.troubles.append(f"the cluster did not take the first writes: {error}")
             begun = load.now()
             try:
-                self._strike(begun + self.plan.seconds, observer)
+                self._await_writes()
+                self._strike(load.now() + self.plan.seconds, observer)
             except KeyboardInterrupt:
                 self.say("stopped: what there is will be judged")
             ended = load.now()
@@ -115,9 +116,12 @@ class Run:
 
     # ------------------------------------------------------------ faults
     def _strike(self, until: float, observer: Observer) -> None:
-        """One fault after the other, each as often as the others."""
+        """One fault after the other, each as often as the others; at least one, however short or slow the run is."""
         left: list[Nemesis] = []
-        while self._wait(min(until, self.load.now() + self._rng.uniform(*QUIET_S)), "no fault", observer) < until:
+        while True:
+            now = self._wait(min(until, self.load.now() + self._rng.uniform(*QUIET_S)), "no fault", observer)
+            if now >= until and (self.faults or not self.plan.nemeses):
+                return
             if not self.plan.nemeses:
                 continue
             if not left:
@@ -198,7 +202,10 @@ class Run:
         keys = sorted({(one.model, one.key) for one in self.load.recorder.operations() if READS[one.model].eventual})
 
         def same() -> bool:
-            first, *others = (self.load.peek(self.target.addresses[place], keys) for place in self.target.present)
+            try:
+                first, *others = (self.load.peek(self.target.addresses[place], keys) for place in self.target.present)
+            except (RefusedError, DoubtError):  # a node that stays silent also fails its final reads, which name it
+                return False
             settled = not any(one in READS[model].transient for (model, _), one in zip(keys, first, strict=True))
             return settled and all(one == first for one in others)
 

@@ -83,7 +83,7 @@ class Workload:
 
     @classmethod
     def prepare(cls, session: Session) -> None:
-        """Once, before all clients."""
+        """Runs before all clients. It is repeated if it fails, so it must be idempotent."""
 
     def step(self) -> None:
         """One thing, or a few that belong together."""
@@ -105,15 +105,18 @@ class Reading(NamedTuple):
     """Results that change without a write, as of a key about to expire. The final reads wait until they are gone."""
 
     def read(self, session: Session, model: Model, key: str) -> bool:
-        """Record it as a read. Returns whether the node replied."""
-        replies = []
+        """Record it as a read. Returns False if it was refused or got no reply, so that a retry may help."""
+        failures = []
 
-        def shape(reply: Any) -> Any:
-            replies.append(reply)
-            return self.shape(reply)
+        def run() -> Any:
+            try:
+                return self.shape(session.client.call(*self.words(key)))
+            except (RefusedError, DoubtError) as error:
+                failures.append(error)
+                raise
 
-        session.ask(model, "read", key, None, self.words(key), shape)
-        return bool(replies)
+        session.do(model, "read", key, None, run)
+        return not failures
 
 
 def texts(reply: Any) -> list[str | None]:

@@ -8,8 +8,8 @@ from unittest import mock
 
 import pytest
 
-from chaos.clients import RefusedError
-from chaos.judges import judge
+from chaos.clients import DoubtError, PlainClient, RefusedError
+from chaos.judges import answer_of, judge
 from chaos.load import Load
 from chaos.report.plots import Axis
 from chaos.report.results import Fault
@@ -45,15 +45,54 @@ def test_a_fault_includes_its_recovery(recovers, tmp_path):
     assert Axis(500, []).lasted(Fault(**last._asdict()))[1] == (last.end if recovers else 500)
 
 
-@pytest.mark.parametrize(("failures", "answer"), [(3, "ok"), (10_000, "unknown")])
-def test_a_failed_final_read_is_retried(failures, answer):
+def test_a_run_that_is_over_before_its_first_fault_still_injects_one(tmp_path):
+    kill = Nemesis("kill-follower", "", "processes", lambda _target, _rng: nullcontext("n2"))
+    run = Run(Plan([], [kill], 0, 1, 1, tmp_path, "", writes_between=0), mock.Mock(), lambda _text: None)
+    run._strike(0, mock.Mock())
+    run.load.close()
+    assert [one.name for one in run.faults] == ["kill-follower"]
+
+
+def test_a_run_without_an_acknowledged_write_fails(tmp_path):
+    target = mock.Mock(kind="dev", names=[], addresses=[], present=[], **{"save_logs.return_value": []})
+    with mock.patch("chaos.run.runner.WRITES_WITHIN_S", 0):
+        run = Run(Plan([], [], 0, 0, 1, tmp_path, ""), target, lambda _text: None)
+        assert run.go() == "refuted"
+    assert "did not take writes" in run.troubles[0]
+
+
+@pytest.fixture
+def load():
+    """A load that has incremented a counter. Its clock advances by a second whenever it is read."""
     load = Load(["unused:1"])
     load.recorder.invoke(0, "tally", "add", "k", 2).ok(None)
-    reader = mock.Mock(**{"call.side_effect": [RefusedError("LOADING")] * failures + [b"2"]})
-    with (
-        mock.patch("chaos.load.PlainClient", return_value=reader),
-        mock.patch("chaos.load.time", monotonic=count().__next__),
-    ):
-        (row,) = checks_of(judge(load.read_all("unused:1", eventual=True)))
-    assert row["verdict"] == answer
-    assert ("k (the final read of process 20 got no reply)" in row["note"]) == (answer == "unknown")
+    with mock.patch("chaos.load.time", monotonic=count().__next__):
+        yield load
+
+
+def test_a_failed_final_read_is_retried(load):
+    with mock.patch.object(PlainClient, "call", side_effect=[RefusedError("LOADING"), DoubtError("timeout"), b"2"]):
+        assert answer_of(judge(load.read_all("unused:1", eventual=True))) == "ok"
+
+
+def test_a_dead_node_ends_the_final_reads_and_the_result_says_why(load):
+    with mock.patch("redis.Redis.ping", side_effect=OSError("refused")), pytest.raises(TimeoutError, match="k from"):
+        load.read_all("unused:1", eventual=True)
+    (row,) = checks_of(judge(load.recorder.operations()))
+    assert row["verdict"] == "unknown"
+    assert "k (the final read of process 20 got no reply)" in row["note"]
+
+
+def test_a_slow_reply_is_no_divergence(load, tmp_path):
+    run = Run(Plan([], [], 0, 1, 1, tmp_path, ""), mock.Mock(addresses=["unused:1"], present=[0]), lambda _text: None)
+    run.load.close()
+    run.load = load
+    with mock.patch.object(PlainClient, "batch", side_effect=[DoubtError("timeout"), [b"2"]]) as batch:
+        run._await_convergence()
+    assert batch.call_count == 2
+
+
+def test_preparing_a_workload_is_retried(load):
+    load.clients, load.workloads = 0, [mock.Mock(**{"prepare.side_effect": [RefusedError("CLUSTERDOWN"), None]})]
+    load.start()
+    assert load.workloads[0].prepare.call_count == 2
