@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from chaos.clients import Doubt
+from chaos.judges import JUDGES
 from chaos.run import failover
 from chaos.run.nemeses import NEMESES, chosen
 from chaos.run.results import Fault
@@ -43,7 +44,8 @@ def test_one_command_gives_a_verdict_on_a_cluster_of_its_own(tmp_path):
     assert found["seed"] == 7
     assert set(found["workloads"]) == set(WORKLOADS) - {"mixed"}
     assert {one["verdict"] for one in found["checks"]} == {"ok"}
-    assert found["counts"]["ok"] > 1000
+    assert {one["name"] for one in found["checks"] if one["judged"]} == JUDGES.keys()
+    assert found["counts"]["ok"] >= 20 * (1 + len(found["faults"])), "writes are awaited before and after each fault"
     assert found["faults"]
     assert any(role == "leader" for _, role, _ in found["roles"]["n1"] + found["roles"]["n2"] + found["roles"]["n3"])
     assert "<html" in (directory / "report.html").read_text()
