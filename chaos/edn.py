@@ -29,8 +29,12 @@ _CLOSING: Final = {"[": "]", "(": ")", "{": "}", "#{": "}"}
 _CONSTANTS: Final = {"nil": None, "true": True, "false": False}
 _INTEGER: Final = re.compile(r"([+-]?[0-9]+)N?")
 _DECIMAL: Final = re.compile(r"([+-]?[0-9]+(?:\.[0-9]*)?(?:[eE][+-]?[0-9]+)?)M?")
-_ATOMS_MAX: Final = 10_000
-"""Atoms that are remembered. Most tokens of a history are the same few keywords and small numbers."""
+_CACHED_MAX: Final = 10_000
+"""Atoms and fields that are remembered. Most of a history is the same few keywords and small numbers."""
+_FIELD_CACHED_MAX: Final = 40
+"""Characters of a field that is remembered."""
+_SIMPLE_MAP: Final = re.compile(r" *+(?:#[a-z][\w.]*+)?\{(:[^\n;\\]*)\} *+\n")
+"""A line that begins and ends like a map, without comments and escapes."""
 _MISSING: Final = object()
 _DISCARD: Final = object()
 """Stands among the items of a collection for ``#_``, which drops the next one."""
@@ -57,6 +61,43 @@ class Set(list[Any]):
     __slots__ = ()
 
 
+class _Fields(dict[str, tuple[Any, Any]]):
+    """Key and value for the text of a field, such as ``:type :ok``. Raises ValueError for any other text.
+
+    Jepsen writes one map per line, with commas between its fields. Looking fields up is several times faster than parsing.
+    """
+
+    def __init__(self, atoms: dict[str, Any]) -> None:
+        super().__init__()
+        self._atoms = atoms
+
+    def __missing__(self, text: str) -> tuple[Any, Any]:
+        word, _, rest = text.partition(" ")
+        if rest.isdigit() and len(rest) < 20 and rest.isascii() and word in self._atoms:
+            field = self._atoms[word], int(rest)
+            if len(rest) > 3:  # times and indexes do not repeat
+                return field
+        else:
+            (_, key), (_, value) = _parse(text, self._atoms, None, unwrap=False)
+            if type(key) is not Keyword:
+                raise ValueError(text)
+            field = key, value
+        if len(text) <= _FIELD_CACHED_MAX:
+            if len(self) >= _CACHED_MAX:
+                self.clear()
+            self[text] = field
+        return field
+
+    def map_of(self, text: str) -> dict[Any, Any] | None:
+        """Return the map with this text between its braces, or None if the general parser must decide."""
+        fields = text.split(", ")
+        try:
+            found = dict(map(self.__getitem__, fields))
+        except ValueError:
+            return None
+        return found if len(found) == len(fields) else None
+
+
 def values(text: str) -> Iterator[Any]:
     """Yield the top-level values. Raises ValueError, with the line, if the text is not EDN."""
     return (value for _, value in entries(text, unwrap=False))
@@ -64,15 +105,22 @@ def values(text: str) -> Iterator[Any]:
 
 def entries(text: str, *, unwrap: bool = True) -> Iterator[tuple[int, Any]]:
     """Yield each top-level value with the line on which it begins; with ``unwrap``, the items of a top-level vector or
-    list instead. Raises ValueError, with the line, if the text is not EDN.
+    list instead. Raises ValueError, with the line, if the text is not EDN. Equal values may be the same object.
     """
     atoms: dict[str, Any] = dict(_CONSTANTS)
+    return _parse(text, atoms, _Fields(atoms), unwrap=unwrap)
+
+
+def _parse(text: str, atoms: dict[str, Any], fields: _Fields | None, *, unwrap: bool) -> Iterator[tuple[int, Any]]:
     items: list[Any] = []
     stack: list[tuple[str, int, list[Any]]] = []  # the open brackets, with their lines and the items before them
     outer = 0  # the depth of what is yielded
     discards = 0
-    for line, words in _lines(text):
-        for word in words:
+    for line, source, inside in _lines(text):
+        if inside and fields is not None and len(stack) == outer and not discards and (found := fields.map_of(inside)):
+            yield line, found
+            continue
+        for word in _TOKEN.findall(source):
             value, began = atoms.get(word, _MISSING), line
             if value is not _MISSING:
                 pass
@@ -103,7 +151,7 @@ def entries(text: str, *, unwrap: bool = True) -> Iterator[tuple[int, Any]]:
                 continue
             else:
                 value = _atom(word, line)
-                if len(atoms) < _ATOMS_MAX:
+                if len(atoms) < _CACHED_MAX:
                     atoms[word] = value
             if discards and items and items[-1] is _DISCARD:
                 items.pop()
@@ -118,16 +166,23 @@ def entries(text: str, *, unwrap: bool = True) -> Iterator[tuple[int, Any]]:
         raise ValueError(f"line {line}: #_ is not followed by a value")
 
 
-def _lines(text: str) -> Iterator[tuple[int, list[str]]]:
-    """Yield the number and the tokens of each line."""
-    number = 1
-    for match in _LINE.finditer(text):
-        line = match[0]
-        if match["unterminated"]:
-            number += line.count("\n")
-            raise ValueError(f"line {number}: this string has no end")
-        yield number, _TOKEN.findall(line)
-        number += line.count("\n")
+def _lines(text: str) -> Iterator[tuple[int, str, str]]:
+    """Yield the number and the text of each line and, if it looks like one map, the text between its braces."""
+    number, position = 1, 0
+    while position < len(text):
+        match = _SIMPLE_MAP.match(text, position)
+        if match and not match[1].count('"') % 2:
+            yield number, match[0], match[1]
+            number += 1
+        else:
+            match = _LINE.match(text, position)
+            assert match is not None, "the pattern matches any text"
+            last = number + match[0].count("\n")
+            if match["unterminated"]:
+                raise ValueError(f"line {last}: this string has no end")
+            yield number, match[0], ""
+            number = last
+        position = match.end()
 
 
 def _collect(opened: str, items: list[Any], line: int) -> Any:

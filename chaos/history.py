@@ -15,12 +15,14 @@ for all processes of a history.
 
 from __future__ import annotations
 
+import gc
 import json
 import math
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -202,6 +204,19 @@ def load(path: Path, *, strict: bool = False) -> list[Operation]:
     return parse(read_text(path), strict=strict)
 
 
+@contextmanager
+def gc_paused() -> Iterator[None]:
+    """Pause the cycle collector, which would rescan the millions of objects of a history while they are created."""
+    enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if enabled:
+            gc.enable()
+
+
+@gc_paused()
 def parse(text: str, *, strict: bool = False) -> list[Operation]:
     """:func:`load` for text."""
     return pair(_events(text, strict=strict))

@@ -14,7 +14,7 @@ from itertools import pairwise
 from typing import Any, Final, TypeAlias
 
 from chaos import edn
-from chaos.history import EVENT_TYPES, NEVER, Action, Model, Operation, is_time
+from chaos.history import EVENT_TYPES, NEVER, Action, Model, Operation, gc_paused, is_time
 from chaos.signatures import excerpt, frozen, mismatch, not_one_of
 
 _ACTIONS: Final[dict[Model, dict[str, Action]]] = {
@@ -46,6 +46,7 @@ class _Event:
 _Pair: TypeAlias = tuple[_Event, _Event | None]
 
 
+@gc_paused()
 def operations(text: str) -> list[Operation]:
     """Return the operations in the order of invocation. Raises ValueError with line and field."""
     events = list(_events(text))

@@ -18,12 +18,13 @@ _PLAIN: Final = frozenset({int, float, str, type(None)})
 def frozen(value: Any) -> Hashable:
     """Return a hashable form of ``value`` in which ``true`` differs from 1 and an EDN keyword from a string."""
     kind = type(value)
+    if kind in _PLAIN:
+        return value  # type: ignore[no-any-return]  # these types are hashable
     if kind is list or kind is tuple:
         return tuple(map(frozen, value))
     if kind is dict:
         return frozenset((frozen(key), frozen(one)) for key, one in value.items())
-    plain: Hashable = tuple(map(frozen, value)) if isinstance(value, list) else value
-    return plain if kind in _PLAIN else (kind, plain)
+    return kind, tuple(map(frozen, value)) if isinstance(value, list) else value
 
 
 def excerpt(value: Any) -> str:
@@ -39,7 +40,7 @@ class Shape(NamedTuple):
 
 
 def _is_value(value: Any, depth: int = 0) -> bool:
-    if isinstance(value, list | tuple | dict):
+    if type(value) not in _PLAIN and isinstance(value, list | tuple | dict):
         items = value.values() if isinstance(value, dict) else value
         return depth < DEPTH_MAX and all(type(one) in _PLAIN or _is_value(one, depth + 1) for one in items)
     return True

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
+from random import Random
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -100,3 +103,33 @@ ATOMS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, a
 @given(st.recursive(ATOMS, lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner)))
 def test_edn_is_read_as_it_was_written(value):
     assert list(edn.values(written(value))) == [value]
+
+
+def test_the_fast_path_for_lines_reads_what_the_parser_reads():
+    def read(text):
+        try:
+            return repr(list(edn.entries(text)))
+        except ValueError as error:
+            return str(error)
+
+    fields = [":a 1", ":b :ok", ":c [1 2]", ":time 7000", ':d "x, :e 1"', ":f nil", ":g {:h 1, :i 2}", ":j #{1}", ":k 007"]
+    junk = [*'{}[]",; \\\n', "#_", "#_ ", "#t", "#", ", ", ":", "1", "} {", "\u0663", "\t"]
+    rng, accepted = Random(1), 0
+    for _ in range(1500):
+        text = "".join(f"{{{', '.join(rng.choices(fields, k=2))}}}\n" for _ in range(3))
+        for _ in range(rng.randrange(3)):
+            place = rng.randrange(len(text))
+            text = text[:place] + rng.choice(junk) + text[place:]
+        text = rng.choice(["{}", "[{}]", "[\n{}]", "#_\n{}", "[[\n{}]]"]).format(text)
+        found = read(text)
+        with mock.patch.object(edn, "_SIMPLE_MAP", re.compile("(?!)")):
+            assert read(text) == found, text
+        accepted += not found.startswith("line")
+    assert 300 < accepted < 1200
+
+
+def test_repeated_fields_are_not_parsed_again():
+    text = history(*[("write", "1", "ok", "1"), ("cas", "[1 2]", "ok", "[1 2]")] * 200)
+    with mock.patch.object(edn, "_TOKEN", wraps=edn._TOKEN) as tokens:
+        assert len(jepsen.operations(text)) == 400
+    assert tokens.findall.call_count < 20
