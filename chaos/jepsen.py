@@ -63,6 +63,7 @@ def operations(text: str) -> list[Operation]:
 
 
 def _events(text: str) -> Iterator[_Event]:
+    index, key = -NEVER, None
     for line, one in edn.entries(text):
         if not isinstance(one, dict):
             raise ValueError(f"line {line}: expected a map with :process, :type, :f and :value; found {excerpt(one)}")  # noqa: TRY004 -- bad input, not a caller's mistake
@@ -82,6 +83,14 @@ def _events(text: str) -> Iterator[_Event]:
             raise event.error(f"field time is {excerpt(event.time)}; expected a number of nanoseconds")
         if "value" not in one and event.type == ("ok" if event.f in _READS else "invoke"):
             raise event.error("field value is missing")
+        if type(following := one.get("index")) is int:
+            if following < index:
+                raise event.error(f"field index goes back from {index} to {following}; sort the events by it")
+            index = following
+        if "key" in one:
+            if key is not None and one["key"] != key:
+                raise event.error("field key is not supported; give each value as [key value] instead")
+            key = one["key"]
         yield event
 
 
@@ -191,6 +200,8 @@ def _operations(model: Model, keyed: bool, invoked: _Event, end: _Event | None) 
         return
     results = [_result(model, keyed, invoked, end)]
     if action == "drain" and isinstance(results[0], edn.Set):
+        if None in results[0]:
+            raise end.error("field value contains nil, which cannot be a job")
         action, results = "pop", [*results[0], None]
     for result in results:
         yield Operation(invoked.process, model, action, name, argument, "ok", result, invoked.time, end.time)

@@ -6,6 +6,7 @@ not match is never checked, and makes its key *unknown*.
 
 from __future__ import annotations
 
+import math
 import reprlib
 from collections.abc import Callable, Hashable, Iterable
 from typing import Any, Final, NamedTuple
@@ -19,7 +20,7 @@ def frozen(value: Any) -> Hashable:
     """Return a hashable form of ``value`` in which ``true`` differs from 1 and an EDN keyword from a string."""
     kind = type(value)
     if kind in _PLAIN:
-        return value  # type: ignore[no-any-return]  # these types are hashable
+        return (float, "nan") if kind is float and math.isnan(value) else value
     if kind is list or kind is tuple:
         return tuple(map(frozen, value))
     if kind is dict:

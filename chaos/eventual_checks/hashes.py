@@ -1,18 +1,22 @@
 """Checks a hash of an eventual database.
 
 Actions: ``write([field, value])`` and ``remove(field)`` return the field's previous value, ``clear`` returns the hash
-that it deleted, and ``add([field, amount])`` increments a field that is never written.
+that it deleted, and ``add([field, amount])`` adds a positive amount to a field that is never written.
 """
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
-from chaos.checker import Violation
+from chaos.checker import UndecidedError, Violation
 from chaos.convergence import final_reads
-from chaos.eventual_checks.replicas import Register, Write, divergence
+from chaos.eventual_checks.replicas import Register, Write, divergence, unwritten
 from chaos.history import Operation
+
+_COUNT: Final = re.compile(r"[0-9]{1,19}")
 
 
 def check_hash(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
@@ -35,12 +39,33 @@ def check_hash(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
             increments[one.argument[0]].append(one)
         elif one.action == "clear":
             clears.append(one)
-    for field in sorted({*writes, *increments, *read.result}):
+    if writes.keys() & increments.keys():
+        raise UndecidedError("a field is both incremented and written or removed; this model keeps them apart")
+    if any(one.argument[1] <= 0 for some in increments.values() for one in some):
+        raise UndecidedError("an increment is not positive; this model needs positive ones")
+    shown = [(one, item) for one in history if one.outcome == "ok" for item in _shown(one)]
+    written = ((one.operation, (field, one.value)) for field, some in writes.items() for one in some)
+    yield from unwritten(key, ((one, item) for one, item in shown if item[0] not in increments), written)
+    totals = {field: sum(one.argument[1] for one in some) for field, some in increments.items()}
+    for one, (field, value) in shown:
+        if field in totals and not (_COUNT.fullmatch(value) and int(value) <= totals[field]):
+            yield Violation(key, f"counter {field!r} is {value!r}; its increments sum to {totals[field]}", (one,))
+            return
+    for field in sorted({*writes, *increments}):
         if field in increments:
             yield from _check_counter(key, field, increments[field], clears, read)
         else:
             deletions = [Write(one, None, one.result.get(field) if one.outcome == "ok" else None) for one in clears]
             yield from _check_field(key, field, Register([*writes[field], *deletions]), read)
+
+
+def _shown(one: Operation) -> Iterable[tuple[str, str]]:
+    """Return the fields and values that an acknowledged operation found."""
+    if one.action in {"read", "clear"}:
+        return list(one.result.items())
+    if one.action == "add" or one.result is None:
+        return ()
+    return [(one.argument[0] if one.action == "write" else one.argument, one.result)]
 
 
 def _check_field(key: str, field: str, register: Register, read: Operation) -> Iterator[Violation]:
@@ -54,8 +79,6 @@ def _check_field(key: str, field: str, register: Register, read: Operation) -> I
     elif value in register.replaced:
         reason = f"field {field!r} has the value {value!r} again, which was replaced or deleted"
         yield Violation(key, reason, (register.replaced[value], read))
-    elif not any(one.value == value for one in register.writes):
-        yield Violation(key, f"field {field!r} has the value {value!r}, which was never written", (read,))
 
 
 def _check_counter(
@@ -67,5 +90,5 @@ def _check_counter(
     low = max(acknowledged - sum(deleted), 0) if len(deleted) == len(clears) else 0
     high = sum(one.argument[1] for one in increments) - max(deleted, default=0)
     value = read.result.get(field, "0")
-    if not (value.isdecimal() and low <= int(value) <= high):
+    if not low <= int(value) <= high:
         yield Violation(key, f"counter {field!r} is {value!r}; its increments allow {low} to {high}", (read,))

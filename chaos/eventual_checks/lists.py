@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
-from chaos.checker import Violation
+from chaos.checker import UndecidedError, Violation, has_duplicates
 from chaos.convergence import final_reads
-from chaos.eventual_checks.replicas import divergence
+from chaos.eventual_checks.replicas import divergence, unwritten
 from chaos.history import Operation
 
 
@@ -22,16 +22,25 @@ def check_list(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
     yield from divergence(key, reads)
     read = reads[0]
     possible = [one for one in history if one.outcome != "fail"]
+    if has_duplicates(value for one in possible for value in _pushed(one)):
+        raise UndecidedError("an element is pushed twice; this model needs unique elements")
     pushed = {value: one for one in possible for value in _pushed(one)}
     removed = {value: one for one in possible if one.outcome == "ok" for value in _removed(one)}
     position: dict[str, int] = {}
     for index, value in enumerate(read.result):
         if position.setdefault(value, index) != index:
             yield Violation(key, f"{value!r} is in the list twice", (read,))
-        elif value not in pushed:
-            yield Violation(key, f"{value!r} is in the list, but was never pushed", (read,))
         elif value in removed:
             yield Violation(key, f"{value!r} was removed and is back", (removed[value], read))
+    shown = [(one, _shown(one)) for one in possible if one.outcome == "ok"]
+    yield from unwritten(
+        key,
+        ((one, value) for one, values in shown for value in values),
+        ((one, value) for value, one in pushed.items()),
+    )
+    for one, values in shown:
+        if one.result != read.result and has_duplicates(values):
+            yield Violation(key, "a reply shows an element twice", (one,))
     missing = {value: one for value, one in pushed.items() if one.outcome == "ok" and value not in position}
     yield from _check_missing(
         key, {value: one for value, one in missing.items() if value not in removed}, possible, read
@@ -78,10 +87,17 @@ def _removed(one: Operation) -> Sequence[str]:
     return () if value is None else (value,)
 
 
+def _shown(one: Operation) -> Sequence[str]:
+    """Return the elements that an acknowledged operation found in the list."""
+    if one.action in {"read", "observe"}:
+        return list(one.result)
+    return [one.result] if one.action in {"append", "prepend"} and one.result is not None else _removed(one)
+
+
 def _order(one: Operation) -> Sequence[str]:
     """Return elements in an order that the operation proves. An element never moves, so it holds on every replica."""
     reply = one.result if one.outcome == "ok" else None
-    if one.action in {"observe", "clear"}:
+    if one.action in {"read", "observe", "clear"}:
         return reply or ()
     end = [] if reply is None else [reply]
     if one.action == "append":

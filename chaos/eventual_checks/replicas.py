@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from chaos.checker import Violation
-from chaos.history import Operation
+from chaos.history import NEVER, Operation
 
 
 def divergence(key: str, reads: Sequence[Operation]) -> Iterator[Violation]:
@@ -15,6 +15,19 @@ def divergence(key: str, reads: Sequence[Operation]) -> Iterator[Violation]:
     for one in reads:
         if one.result != reads[0].result:
             yield Violation(key, "replicas differ after healing", (reads[0], one))
+            return
+
+
+def unwritten(
+    key: str, shown: Iterable[tuple[Operation, Hashable]], written: Iterable[tuple[Operation, Hashable]]
+) -> Iterator[Violation]:
+    """Yield the first reply that shows a value before any write of it began. A stale replica cannot do that either."""
+    since: dict[Hashable, float] = {}
+    for one, value in written:
+        since[value] = min(one.invoked, since.get(value, NEVER))
+    for one, value in shown:
+        if since.get(value, NEVER) > one.completed:
+            yield Violation(key, f"a reply shows {value!r}, which was never written before", (one,))
             return
 
 

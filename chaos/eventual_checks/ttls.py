@@ -2,7 +2,7 @@
 
 Actions: ``write(ms)`` edits elements or increments, and sets a short TTL unless ``ms`` is 0; ``expire(deadline)`` and
 ``persist`` return the previous PEXPIRETIME; ``read`` returns PEXPIRETIME, or SHORT for a short TTL. Keys are never
-deleted, and a key with a short TTL is written once.
+deleted, the deadlines of ``expire`` are never reached, and a key with a short TTL is written once.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 
 from chaos.checker import UndecidedError, Violation
 from chaos.convergence import final_reads
-from chaos.eventual_checks.replicas import Register, Write, divergence
+from chaos.eventual_checks.replicas import Register, Write, divergence, unwritten
 from chaos.history import Operation
 from chaos.workloads.eventual import MISSING, NO_TTL, SHORT
 
@@ -29,6 +29,17 @@ def check_ttl(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
     reads = final_reads(history)
     edits = [one for one in history if one.action == "write" and one.outcome != "fail"]
     short = [one for one in edits if one.argument]
+    expires = [one for one in history if one.action == "expire" and one.outcome != "fail"]
+    if short and len(edits) > 1:
+        raise UndecidedError("a key with a short TTL is written twice; it may have expired in between")
+    if any(one.argument <= SHORT for one in expires):
+        raise UndecidedError("a deadline is not positive; this model needs deadlines that are never reached")
+    replies = (one for one in history if one.outcome == "ok" and one.action != "write" and one not in reads)
+    yield from unwritten(
+        key,
+        ((one, one.result) for one in replies if one.result not in {MISSING, NO_TTL}),
+        [*((one, one.argument) for one in expires), *((one, SHORT) for one in short)],
+    )
     register = Register(_deadlines(history))
     acknowledged = [one.operation for one in register.writes if one.operation.outcome == "ok"]
     pending = next((one for one in reads if one.result == SHORT), None)

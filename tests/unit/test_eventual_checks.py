@@ -37,23 +37,53 @@ CASES = [
 ]
 
 
+def checked(model, steps, path):
+    """Return the finding for operations that run one after the other, read back from a saved history."""
+    recorder = Recorder(path)
+    for process, (action, argument, reply) in enumerate(steps):
+        call = recorder.invoke(process, model, action, "k", argument)
+        if reply is UNKNOWN:
+            call.info("timeout")
+        else:
+            call.ok(reply)
+    recorder.close()
+    (finding,) = judge(load(path))
+    return finding
+
+
 @pytest.mark.parametrize(("model", "operations", "valid", "invalid", "reason"), CASES)
 def test_a_saved_history_is_checked(model, operations, valid, invalid, reason, tmp_path):
     def check(*finals):
-        recorder = Recorder(tmp_path / "history.jsonl")
-        steps = [*operations, *(("read", None, one) for one in finals)]
-        for process, (action, argument, reply) in enumerate(steps):
-            call = recorder.invoke(process, model, action, "k", argument)
-            if reply is UNKNOWN:
-                call.info("timeout")
-            else:
-                call.ok(reply)
-        recorder.close()
-        (finding,) = judge(load(tmp_path / "history.jsonl"))
-        return finding
+        return checked(model, [*operations, *(("read", None, one) for one in finals)], tmp_path / "history.jsonl")
 
     assert check(valid, valid).answer == "ok"
     assert reason in check(invalid, invalid).violations[0].reason
     assert "replicas differ" in check(valid, invalid).violations[0].reason
     assert check().answer == "unknown"
     assert check(valid, UNKNOWN).answer == "unknown"
+
+
+@pytest.mark.parametrize(
+    ("model", "operations", "final", "answer"),
+    [
+        # No replica, however stale, can give these replies.
+        (LIST, [PUSH, ("observe", None, ["a", "z"])], ["a", "b"], "refuted"),
+        (LIST, [PUSH, ("observe", None, ["a", "a"])], ["a", "b"], "refuted"),
+        (LIST, [PUSH, ("pop", None, "z")], ["a", "b"], "refuted"),
+        (LIST, [("pop", None, "a"), PUSH], ["b"], "refuted"),
+        (LIST, [PUSH, ("read", None, ["b", "a"]), ("pop", None, None)], ["a", "b"], "refuted"),
+        (HASH, [("write", ["f", "1"], "9")], {"f": "1"}, "refuted"),
+        (HASH, [("clear", None, {"g": "1"})], {}, "refuted"),
+        (HASH, [("add", ["n", 2], None), ("clear", None, {"n": "x"})], {}, "refuted"),
+        (TTL, [EDIT, ("expire", 50, 77)], 50, "refuted"),
+        # These are outside the models, so neither verdict can be given.
+        (LIST, [PUSH, PUSH], ["a", "b", "a", "b"], "unknown"),
+        (LIST, [PUSH, PUSH], ["a", "b"], "unknown"),
+        (HASH, [("add", ["n", -2], None)], {"n": "-2"}, "unknown"),
+        (HASH, [SET, ("add", ["f", 2], None)], {"f": "2"}, "unknown"),
+        (TTL, [EDIT, ("expire", -5, -1)], -2, "unknown"),
+        (TTL, [("write", 1000, None), EDIT], -1, "unknown"),
+    ],
+)
+def test_every_reply_counts_and_the_limits_of_a_model_are_checked(model, operations, final, answer, tmp_path):
+    assert checked(model, [*operations, ("read", None, final)], tmp_path / "history.jsonl").answer == answer
