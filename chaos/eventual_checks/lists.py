@@ -50,6 +50,9 @@ def check_list(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
             if position[first] > position[second]:
                 yield Violation(key, f"{first!r} was before {second!r} and is now after it", (one, read))
                 break
+        row = [position[value] for value in _pushed(one) if value in position]
+        if row and max(row) - min(row) >= len(row):
+            yield Violation(key, "the elements of one push have others between them", (one, read))
 
 
 def _check_missing(

@@ -229,7 +229,7 @@ class _ForgetfulClock(HybridClock):
 
 
 _update = contents.Hash.update
-_delete_at = contents.Elements.delete_at
+_delete_at = contents.Elements.__delitem__
 _life = Capture._life
 _longest = inspect.getattr_static(Entry, "at_ms").fget
 
@@ -256,8 +256,10 @@ def _drop_one_in_fifty(self: contents.Hash, changes: Any) -> None:
     _update(self, {field: value for field, value in changes.items() if not self or zlib.crc32(value) % 50})
 
 
-def _remove_and_drop_tail(self: contents.Elements, offsets: list[int]) -> None:
-    _delete_at(self, sorted({*offsets, len(self) - 1}) if offsets else offsets)
+def _remove_and_drop_tail(self: contents.Elements, offset: int) -> None:
+    _delete_at(self, offset)
+    if self:
+        self.pop()
 
 
 PLANTS: Final[dict[str, Plant]] = {
@@ -358,7 +360,7 @@ PLANTS: Final[dict[str, Plant]] = {
     ),
     "lrem-loses-push": Plant(
         "LREM also drops the element that was pushed last", "raftkv",
-        [(contents.Elements, "delete_at", _remove_and_drop_tail)],
+        [(contents.Elements, "__delitem__", _remove_and_drop_tail)],
         "eventual-list", "none", "eventual-list", runs=3, seconds=2.0,
     ),
     "appends-at-head": Plant(

@@ -24,6 +24,7 @@ CASES = [
     (TTL, [("write", 1000, None)], -2, -1, "TTL was lost"),
     (LIST, [PUSH], ["a", "b"], ["b", "a"], "is now after it"),
     (LIST, [PUSH, ("append", ["c"], "b")], ["a", "b", "c"], ["c", "a", "b"], "is now after it"),
+    (LIST, [PUSH, ("append", ["c"], None)], ["c", "a", "b"], ["a", "c", "b"], "others between them"),
     (LIST, [PUSH, ("pop", None, "a")], ["b"], ["a", "b"], "is back"),
     (LIST, [PUSH, ("pop", None, UNKNOWN)], ["b"], [], "missing"),
     (LIST, [PUSH, ("replace", ["c", "a"], 1)], ["b", "c"], ["b"], "missing"),
