@@ -27,7 +27,7 @@ def run(
         str,
         typer.Option("--nemesis", "-n", metavar="NAME,...", help="What is broken; see `raftkv chaos list`. Or all, none."),
     ] = "partition,kill",
-    seconds: Annotated[float, typer.Option("--time", metavar="SECONDS", min=1, help="How long clients work.")] = 60.0,
+    seconds: Annotated[float, typer.Option("--time", metavar="SECONDS", min=1, help="How long clients work. The last fault and its recovery may extend it.")] = 60.0,
     concurrency: Annotated[int, typer.Option("--concurrency", min=1, max=90, help="Clients; each workload gets at least one.")] = 20,
     plain: Annotated[
         bool,
@@ -63,8 +63,8 @@ def run(
 ) -> None:  # fmt: skip
     """Run clients against a cluster while faults strike, then judge all that they were told.
 
-    Leaves history.jsonl, results.json, report.html and the nodes' logs. Exit code 0: no promise was broken; 1: one was; 3: some
-    of it could not be judged.
+    Leaves history.jsonl, results.json, report.html and the nodes' logs. Exit code 0: no promise was broken; 1: one was, or
+    the cluster did not recover; 2: the run could not start; 3: unknown, because some of it could not be checked.
     """
     from chaos.run.start import Wishes, start
     from raftkv.errors import RaftKVError
@@ -109,7 +109,7 @@ def table(
         str, typer.Option("--nemesis", "-n", metavar="NAME,...", help="Groups to run; default: all there are.")
     ] = "",
     document: Annotated[
-        Path | None, typer.Option("--document", metavar="FILE", help="Write the table into this Markdown file.")
+        Path | None, typer.Option("--document", metavar="FILE", help="Write the table into this Markdown file, between <!-- chaos: begin --> and <!-- chaos: end -->.")
     ] = None,
     runs: Annotated[Path, typer.Option("--runs", metavar="DIR", help="Each run leaves a directory there.")] = Path("runs"),
 ) -> None:  # fmt: skip
@@ -133,7 +133,7 @@ def table(
 
 @app.command("plants")
 def plants(
-    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Only this one.")] = "",
+    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Run only this bug; an unknown name lists them all.")] = "",
     runs: Annotated[
         Path, typer.Option("--runs", metavar="DIR", help="What was not caught leaves its last run there.")
     ] = Path("runs/plants"),
