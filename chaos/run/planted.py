@@ -78,6 +78,7 @@ def judged(plant: Plant, seed: int, directory: Path, patch: str = "") -> dict[st
     rng = Random(seed)  # noqa: S311 -- reproducible, no secret
     target = Processes(
         directory / "nodes", NODES, frozenset(one.needs for one in nemeses), rng, patch=patch, patience_s=patience_s,
+        **dict(plant.settings),
     )  # fmt: skip
     try:
         plan = Plan(

@@ -67,6 +67,8 @@ class Plant:
     """It is found within so many."""
     seconds: float = 8.0
     clients: int = 16
+    settings: Sequence[tuple[str, Any]] = ()
+    """Node settings under which the faulty code runs, however few operations a slow machine completes."""
 
 
 def plant(name: str) -> None:
@@ -336,7 +338,7 @@ PLANTS: Final[dict[str, Plant]] = {
     "merges-removals-away": Plant(
         "when two nodes join what they have, what one has removed comes back", "AntidoteDB, KeyDB",
         [(Cell, "merge", _merge_all)],
-        "cart", "kill-follower", "cart", runs=3,
+        "cart", "kill-follower", "cart", runs=3, settings=[("pending_drain_threshold", 10)],
     ),
     "merges-sums-by-maximum": Plant(
         "of what several nodes have counted, the largest is shown, not the sum", "AntidoteDB",
