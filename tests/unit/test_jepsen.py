@@ -112,7 +112,17 @@ def test_the_fast_path_for_lines_reads_what_the_parser_reads():
         except ValueError as error:
             return str(error)
 
-    fields = [":a 1", ":b :ok", ":c [1 2]", ":time 7000", ':d "x, :e 1"', ":f nil", ":g {:h 1, :i 2}", ":j #{1}", ":k 007"]
+    fields = [
+        ":a 1",
+        ":b :ok",
+        ":c [1 2]",
+        ":time 7000",
+        ':d "x, :e 1"',
+        ":f nil",
+        ":g {:h 1, :i 2}",
+        ":j #{1}",
+        ":k 007",
+    ]
     junk = [*'{}[]",; \\\n', "#_", "#_ ", "#t", "#", ", ", ":", "1", "} {", "\u0663", "\t"]
     rng, accepted = Random(1), 0
     for _ in range(1500):
