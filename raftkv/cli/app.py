@@ -304,7 +304,8 @@ def _bench(
 ) -> None:
     """Put load on a cluster, and report throughput, latency percentiles and errors of each workload.
 
-    Only successful commands count. The run uses keys of its own and removes them. The leader's port is the fastest.
+    Only successful commands count. The run writes keys of its own, also those it only reads, and removes them.
+    The leader's port is the fastest.
     The load generator is written in Python, and reports how busy it was itself; benchmarks/loadgen is one in C.
     """
     from raftkv.cli import bench, probe

@@ -16,6 +16,7 @@ import json
 import mmap
 import random
 import signal
+import sys
 import time
 from array import array
 from collections import Counter
@@ -23,7 +24,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import islice, zip_longest
 from multiprocessing import get_context
 from ssl import SSLContext
 from typing import Final, NamedTuple, cast
@@ -32,8 +33,9 @@ import hiredis
 import uvloop
 
 from raftkv.cli import tls
+from raftkv.cli.connection import ReplyError
 from raftkv.cli.endpoint import Endpoint
-from raftkv.cli.resp import encode
+from raftkv.cli.resp import ErrorText, encode
 from raftkv.errors import ConfigError, RaftKVError
 from raftkv.tls.mistakes import explain, is_mistake
 
@@ -47,6 +49,11 @@ PERCENTILES: Final = (50.0, 95.0, 99.0, 99.9)
 WATCH_S: Final = 0.05
 DELETE_KEYS: Final = 500
 CONTAINERS: Final = 1000
+PRELOAD_COMMANDS: Final = 1000
+PRELOAD_BYTES: Final = 1024 * 1024
+"""A batch of the preload ends at either limit."""
+PRELOAD_S: Final = 10.0
+"""With ``--seconds``, the preload may take that long, or this long if that is more."""
 NOT_EXECUTED: Final = frozenset({"cannot connect", "MOVED", "NOAUTH", "NOPERM"})
 
 
@@ -57,6 +64,9 @@ class Workload(NamedTuple):
     """Makes the command from a key, a random number and a value."""
     family: str = "key"
     creates: bool = True
+    reads: str = ""
+    """The workload that writes what this one reads."""
+    pops: bool = False
 
     def key(self, run: str, number: int) -> str:
         """The run's random id keeps its keys apart from the user's."""
@@ -67,15 +77,15 @@ class Workload(NamedTuple):
 WORKLOADS: Final = {
     "ping": Workload(lambda _key, _n, _value: ["PING"], creates=False),
     "set": Workload(lambda key, _n, value: ["SET", key, value]),
-    "get": Workload(lambda key, _n, _value: ["GET", key], creates=False),
+    "get": Workload(lambda key, _n, _value: ["GET", key], creates=False, reads="set"),
     "incr": Workload(lambda key, _n, _value: ["INCR", key], "counter"),
     "lpush": Workload(lambda key, _n, value: ["LPUSH", key, value], "list"),
     "rpush": Workload(lambda key, _n, value: ["RPUSH", key, value], "list"),
-    "lpop": Workload(lambda key, _n, _value: ["LPOP", key], "list", creates=False),
-    "rpop": Workload(lambda key, _n, _value: ["RPOP", key], "list", creates=False),
+    "lpop": Workload(lambda key, _n, _value: ["LPOP", key], "list", creates=False, reads="lpush", pops=True),
+    "rpop": Workload(lambda key, _n, _value: ["RPOP", key], "list", creates=False, reads="rpush", pops=True),
     "sadd": Workload(lambda key, n, _value: ["SADD", key, f"member:{n}"], "set"),
     "hset": Workload(lambda key, n, value: ["HSET", key, f"field:{n}", value], "hash"),
-    "hget": Workload(lambda key, n, _value: ["HGET", key, f"field:{n}"], "hash", creates=False),
+    "hget": Workload(lambda key, n, _value: ["HGET", key, f"field:{n}"], "hash", creates=False, reads="hset"),
     "zadd": Workload(lambda key, n, _value: ["ZADD", key, n, f"member:{n}"], "zset"),
     "xadd": Workload(lambda key, _n, value: ["XADD", key, "*", "message", value], "stream"),
 }
@@ -372,6 +382,47 @@ def _keys(plan: Plan, results: Sequence[tuple[str, Result]]) -> set[str]:
     return keys
 
 
+def _needs_preload(name: str, earlier: Sequence[str]) -> bool:
+    """Whether a workload reads what the earlier ones have not written, or have already popped."""
+    workload = WORKLOADS[name]
+    related = [WORKLOADS[one] for one in earlier if WORKLOADS[one].family == workload.family]
+    return bool(workload.reads) and sum(one.creates - one.pops for one in related) <= 0
+
+
+def _numbers_read(plan: Plan, processes: int) -> Iterator[int]:
+    """The numbers that the workload will draw, the earliest first. Only a pop needs a number written again."""
+    draws = (islice(_numbers(part.seed, part.keyspace), part.requests) for part in split(plan, processes))
+    numbers = (number for row in zip_longest(*draws) for number in row if number is not None)
+    if WORKLOADS[plan.workload].pops:
+        yield from numbers
+        return
+    seen: set[int] = set()
+    for number in numbers:
+        if number not in seen:
+            seen.add(number)
+            yield number
+            if len(seen) == plan.keyspace:
+                return
+
+
+def _preload(plan: Plan, processes: int, written: set[str]) -> None:
+    """Write, unmeasured, what the workload will read, and add the keys to ``written``. Raises OSError, RaftKVError."""
+    writer, value = WORKLOADS[WORKLOADS[plan.workload].reads], b"x" * plan.value_bytes
+    numbers, size = _numbers_read(plan, processes), min(PRELOAD_COMMANDS, PRELOAD_BYTES // (len(value) + 1) + 1)
+    deadline = time.monotonic() + max(plan.seconds, PRELOAD_S) if plan.seconds else float("inf")
+    with plan.endpoint.connect(plan.endpoint.timeout_s) as connection:
+        while (batch := list(islice(numbers, size))) and not _SIGNALS[0] and time.monotonic() < deadline:
+            keys = [writer.key(plan.run, number) for number in batch]
+            new = set(keys) - written
+            written |= new
+            connection.send(b"".join(encode(writer.words(key, n, value)) for key, n in zip(keys, batch, strict=True)))
+            errors = [ReplyError(reply) for _ in batch if isinstance(reply := connection.read(), ErrorText)]
+            if sum(error.code in NOT_EXECUTED for error in errors) == len(batch):
+                written -= new  # a user who may not write may not delete either
+            if errors:
+                raise errors[0]
+
+
 def _remove(plan: Plan, keys: list[str]) -> None:
     """Delete the keys, with retries during an election. A signal from now on gives up."""
     _SIGNALS[0] = 0
@@ -399,10 +450,17 @@ def run(plan: Plan, names: Sequence[str], processes: int, show: Callable[[list[d
         _SIGNALS[0] = number
 
     results: list[tuple[str, Result]] = []
+    preloaded: set[str] = set()
     before = {number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     try:
-        for name in names:
-            results.append((name, run_workload(replace(plan, workload=name), processes)))
+        for place, name in enumerate(names):
+            step = replace(plan, workload=name)
+            try:
+                if _needs_preload(name, names[:place]):
+                    _preload(step, processes, preloaded)
+            except (OSError, RaftKVError) as error:
+                print(f"raftkv bench: warning: {name} measures misses; cannot write its keys: {error}", file=sys.stderr)
+            results.append((name, run_workload(step, processes)))
             if _SIGNALS[0] or not results[-1][1].errors.keys().isdisjoint({"cannot connect", "timeout"}):
                 break
         code = 128 + _SIGNALS[0] if _SIGNALS[0] else int(any(one.errors or not one.latencies_us for _, one in results))
@@ -410,7 +468,7 @@ def run(plan: Plan, names: Sequence[str], processes: int, show: Callable[[list[d
         return code
     finally:
         try:
-            _remove(plan, list(_keys(plan, results)))
+            _remove(plan, list(_keys(plan, results) | preloaded))
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)

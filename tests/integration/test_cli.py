@@ -6,7 +6,12 @@ import json
 import signal
 import subprocess
 import sys
+from array import array
 
+import pytest
+
+from raftkv.cli import bench
+from raftkv.cli.endpoint import Endpoint
 from tests.forks import FORKS
 
 
@@ -84,3 +89,26 @@ def test_the_load_tool_removes_only_its_own_keys_also_after_ctrl_c(shared_cluste
         finally:
             process.kill()
         assert (node.ask("DBSIZE"), node.ask("GET", "key:000000000001")) == (1, b"mine")
+
+
+@pytest.mark.parametrize("names", ["get", "hget", "rpop", "lpush,lpop,rpop"])
+def test_the_load_tool_reads_keys_that_exist(shared_cluster, monkeypatch, names):
+    replies = []
+
+    def replay(plan, processes):
+        """Send what the load's processes would, and keep the replies."""
+        result = bench.Result()
+        for part in bench.split(plan, processes):
+            data, count = bench._Load(part).batch()
+            node.send(data)
+            replies.extend(node.read() for _ in range(count))
+            result.add(bench.Result(array("I", [1]), {part.seed: count}))
+        return result
+
+    monkeypatch.setattr(bench, "run_workload", replay)
+    port = shared_cluster.ports[place := shared_cluster.leader()]
+    plan = bench.Plan(Endpoint("127.0.0.1", port, timeout_s=60), "", 2, 100, 60, 0, 8, 40, 1, "run")
+    with shared_cluster.connect(place, timeout_s=60) as node:
+        assert bench.run(plan, names.split(","), 2, lambda _rows: None) == 0
+        assert replies[-60:] == [b"x" * 8] * 60
+        assert node.ask("DBSIZE") == 0
