@@ -34,8 +34,6 @@ Wait = Annotated[
 ]
 WaitFor = Annotated[float, typer.Option("--wait-timeout", help="Seconds for which --wait waits.")]
 WAIT_S: Final = 600.0
-RETRY_S: Final = 15.0
-STATUS_S: Final = 3.0
 AsJson = Annotated[bool, typer.Option("--json", help="Answer with JSON.")]
 
 
@@ -84,7 +82,7 @@ def _command(name: str) -> Callable[[Callable[..., None]], None]:
         call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # what inspect.signature reads
         call.__annotations__ = {one.name: one.annotation for one in parameters}
         call.__doc__ = run.__doc__
-        app.command(name)(connects(call, timeout_s=RETRY_S, retries=True))
+        app.command(name)(connects(call, retries=True))
 
     return declare
 
@@ -107,7 +105,7 @@ def _status(endpoint: Endpoint, as_json: AsJson = False) -> None:
     raise typer.Exit(int(health.verdict == UNAVAILABLE))
 
 
-app.command("status")(connects(_status, timeout_s=STATUS_S, retries=True))
+app.command("status")(connects(_status, retries=True))
 
 
 @_command("add")

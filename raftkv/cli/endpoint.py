@@ -12,14 +12,23 @@ from raftkv.cli.connection import Connection, ReplyError
 from raftkv.cli.resp import ErrorText
 from raftkv.config_values import join_address
 from raftkv.errors import AuthError, ProtocolError
-from raftkv.tls.mistakes import PLAIN_CODE
+from raftkv.tls.mistakes import PLAIN_CODE, is_mistake
 
 TIMEOUT_S: Final = 10.0
+START_S: Final = 15.0
+"""The timeout of the subcommands that wait for a node to start."""
 RETRY_S: Final = 0.1
 
 
 class ConnectError(ConnectionError):
     """A node cannot be reached. The text names the address, the cause and the remedy."""
+
+
+def _may_be_starting(error: Exception) -> bool:
+    """Before a container's node listens, its name may not resolve, and its published port accepts and then closes."""
+    if isinstance(error, ReplyError):
+        return error.code == "LOADING"
+    return isinstance(error, OSError) and not is_mistake(error.__cause__ or error)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +41,7 @@ class Endpoint:
     password: str = field(default="", repr=False)
     timeout_s: float = TIMEOUT_S
     retry: bool = False
-    """Whether a refused connection is retried until the timeout, for a node that is still starting."""
+    """Whether a failed connection is retried until the timeout, for a node that is still starting."""
 
     @property
     def address(self) -> str:
@@ -43,15 +52,14 @@ class Endpoint:
 
         Without ``require_login`` a missing password is accepted, because the user may send AUTH later.
         """
-        try:
-            with ExitStack() as stack:
-                connection = stack.enter_context(self._open())
-                self._handshake(connection, require_login=require_login)
-                connection.stream.settimeout(reply_timeout_s)
-                stack.pop_all()
-        except (OSError, UnicodeError, ProtocolError, ReplyError) as error:
-            raise ConnectError(f"cannot connect to {self.address}: {self._explain(error)}") from error
-        return connection
+        deadline = time.monotonic() + self.timeout_s
+        while True:
+            try:
+                return self._open(reply_timeout_s, require_login=require_login)
+            except (OSError, UnicodeError, ProtocolError, ReplyError) as error:
+                if not (self.retry and _may_be_starting(error) and time.monotonic() < deadline):
+                    raise ConnectError(f"cannot connect to {self.address}: {self._explain(error)}") from error
+            time.sleep(RETRY_S)
 
     def check(self) -> None:
         """Fail early, before a client that would retry takes over. Raises as :meth:`connect` does."""
@@ -61,15 +69,13 @@ class Endpoint:
         """The error for a NOAUTH reply."""
         return AuthError(f"{self.address} requires a password (NOAUTH); use --pass or set RAFTKV_PASSWORD")
 
-    def _open(self) -> Connection:
-        deadline = time.monotonic() + self.timeout_s
-        while True:
-            try:
-                return Connection(self.host, self.port, timeout_s=self.timeout_s)
-            except (ConnectionRefusedError, socket.gaierror):
-                if not self.retry or time.monotonic() >= deadline:
-                    raise
-                time.sleep(RETRY_S)
+    def _open(self, reply_timeout_s: float | None, *, require_login: bool) -> Connection:
+        with ExitStack() as stack:
+            connection = stack.enter_context(Connection(self.host, self.port, timeout_s=self.timeout_s))
+            self._handshake(connection, require_login=require_login)
+            connection.stream.settimeout(reply_timeout_s)
+            stack.pop_all()
+        return connection
 
     def _handshake(self, connection: Connection, *, require_login: bool) -> None:
         # Every user may send HELLO, also to a node that is loading.

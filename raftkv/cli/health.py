@@ -46,6 +46,8 @@ class Health:
     membership: Fields
     eventual_at: list[str]
     """The nodes known to serve eventual databases while there is no quorum."""
+    recovering: bool
+    """Whether the outage may end by itself: a quorum of voters is up, or may still be starting."""
 
 
 def best_view(reports: Sequence[Report]) -> Report:
@@ -80,7 +82,17 @@ def assess(reports: Sequence[Report]) -> Health:
     verdict = UNAVAILABLE if blockers else DEGRADED if problems else HEALTHY
     running = [one["node"] for one in members if one["node"] in by_node and one["state"] != "halted"]
     eventual_at = running if outage and view.membership.get("eventual_databases") else []
-    return Health(verdict, blockers + problems, view.membership | {"members": members}, eventual_at)
+    recovering = bool(outage) and _quorum_expected(members)
+    return Health(verdict, blockers + problems, view.membership | {"members": members}, eventual_at, recovering)
+
+
+def _quorum_expected(members: list[Fields]) -> bool:
+    """A voter that has never been in contact may be starting. A node without voters may be joining."""
+    voters = [one for one in members if one["voter"]]
+    expected = sum(
+        one["state"] not in FAILED or (one["state"] == "down" and one["last_contact_ms"] < 0) for one in voters
+    )
+    return not voters or expected > len(voters) // 2
 
 
 def _state(member: Fields, own: Report | None, view: Report, *, confirmed: bool) -> tuple[str, str]:

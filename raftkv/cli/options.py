@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftkv.cli import tls_options
-from raftkv.cli.endpoint import TIMEOUT_S, ConnectError, Endpoint
+from raftkv.cli.endpoint import START_S, TIMEOUT_S, ConnectError, Endpoint
 from raftkv.config_values import PORT_MAX, Integer, split_address
 from raftkv.errors import AuthError
 
@@ -45,8 +45,8 @@ def _parameter(name: str, kind: Any, default: object, *flags: str, **details: An
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, option])
 
 
-def _parameters(alias: str, timeout_s: float, *, retries: bool) -> list[inspect.Parameter]:
-    waits = "Seconds to wait for the node" + (", and to retry what was certainly not done." if retries else ".")
+def _parameters(alias: str, *, retries: bool) -> list[inspect.Parameter]:
+    waits = "Seconds to wait for the node" + (" to start, and for a leader." if retries else ".")
     addresses = filter(None, ["--address", alias])
     passwords = ["REDISCLI_AUTH", "RAFTKV_PASSWORD"]
     return [
@@ -74,7 +74,7 @@ def _parameters(alias: str, timeout_s: float, *, retries: bool) -> list[inspect.
         ),
         _parameter("node_user", str, "", "--user", envvar="RAFTKV_USER", help="User, if not the default one."),
         _parameter("node_password", str, "", "--pass", "--password", "-a", envvar=passwords, help="Password."),
-        _parameter("node_timeout", float, timeout_s, "--timeout", help=waits),
+        _parameter("node_timeout", float, START_S if retries else TIMEOUT_S, "--timeout", help=waits),
     ]
 
 
@@ -100,12 +100,10 @@ def _host_and_port(context: typer.Context, address: str, host: str, port: int) -
     return host, port
 
 
-def connects(
-    command: Callable[..., None], *, alias: str = "", timeout_s: float = TIMEOUT_S, retries: bool = False
-) -> Callable[..., None]:
+def connects(command: Callable[..., None], *, alias: str = "", retries: bool = False) -> Callable[..., None]:
     """Give ``command`` the connection options. It receives them as ``endpoint``, and its connection errors are printed.
 
-    ``alias`` is another name for ``--address``. With ``retries``, an explicit ``--timeout`` waits for a node to start.
+    ``alias`` is another name for ``--address``. With ``retries``, the command waits for a node that is starting.
     """
     own = inspect.signature(command, eval_str=True).parameters
 
@@ -114,8 +112,7 @@ def connects(
         host, port = _host_and_port(context, *(given.pop(f"node_{name}") for name in ("address", "host", "port")))
         if not (timeout := min(given.pop("node_timeout"), TIMEOUT_S_MAX)) > 0:
             raise typer.BadParameter("more than 0 seconds are needed", param_hint="--timeout")
-        retry = retries and _is_flag(context, "node_timeout")
-        endpoint = Endpoint(host, port, given.pop("node_user"), given.pop("node_password"), timeout, retry)
+        endpoint = Endpoint(host, port, given.pop("node_user"), given.pop("node_password"), timeout, retries)
         try:
             command(endpoint=endpoint, **given)
         except (ConnectError, AuthError) as error:
@@ -127,7 +124,7 @@ def connects(
     parameters = [
         inspect.Parameter("context", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context),
         *(one.replace(kind=one.KEYWORD_ONLY) for name, one in own.items() if name not in {"context", "endpoint"}),
-        *_parameters(alias, timeout_s, retries=retries),
+        *_parameters(alias, retries=retries),
     ]
     call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # what inspect.signature reads
     call.__annotations__ = {one.name: one.annotation for one in parameters}

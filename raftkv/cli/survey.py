@@ -18,17 +18,27 @@ from raftkv.errors import RaftKVError
 
 PROBE_S: Final = 2.0
 """How long a member may take. It exceeds ``health.SILENT_MS``, so that the leader has missed a frozen one by then."""
+RECHECK_S: Final = 3.0
+"""How long an outage must last to count, if no start or election is under way."""
 POLL_S: Final = 0.1
 _FAILURES: Final = (OSError, RaftKVError, ValueError)
 
 
 def check_health(node: Endpoint) -> Health:
-    """Survey the cluster. An outage is checked again until the timeout, because an election may end it."""
+    """Survey the cluster. A start or an election is awaited until the timeout, any other outage only briefly."""
     deadline = time.monotonic() + node.timeout_s
+    settled_at = deadline
     while True:
-        health = assess(_survey(node))
-        if health.verdict != UNAVAILABLE or time.monotonic() >= deadline:
-            return health
+        try:
+            health = assess(_survey(node))
+        except ReplyError as error:
+            if error.code != "LOADING" or time.monotonic() >= deadline:
+                raise
+        else:
+            now = time.monotonic()
+            settled_at = deadline if health.recovering else min(settled_at, now + RECHECK_S)
+            if health.verdict != UNAVAILABLE or now >= settled_at:
+                return health
         time.sleep(POLL_S)
 
 

@@ -10,6 +10,7 @@ import pytest
 import typer.main
 from typer.testing import CliRunner
 
+from raftkv.cli import endpoint
 from raftkv.cli.app import app
 
 TLS = {"--tls", "--cacert", "--cert", "--key", "--insecure"}
@@ -67,7 +68,7 @@ def test_all_have_the_same_options():
 @pytest.mark.parametrize(
     ("options", "explanation"),
     [
-        ("--address 127.0.0.1:{closed}", "Connection refused"),
+        ("--address 127.0.0.1:{closed} --timeout 0.02", "Connection refused"),
         ("-h 127.0.0.1:{frozen} --timeout 0.02", "no answer within 0.02 s"),
         ("-h a..b -p {closed}", "unknown host"),  # fails before any DNS query
         ("-p {locked}", "requires a password"),
@@ -86,6 +87,26 @@ def test_a_failure_is_one_line(name, options, explanation, ports, tmp_path, monk
     assert (ended.value.code, out, err.count("\n")) == (1, "", 1), err
     assert err.startswith(f"raftkv {name.split()[0]}: ")
     assert explanation in err
+
+
+@pytest.mark.parametrize("name", [name for name in COMMANDS if name.split()[0] in {"cluster", "import"}])
+def test_a_node_that_is_starting_is_awaited(name, ports, tmp_path, monkeypatch):
+    failures = [ConnectionRefusedError(), socket.gaierror(), ConnectionResetError()]
+    connection = endpoint.Connection
+
+    def starting(*address, **options):
+        if failures:
+            raise failures.pop()
+        return connection(*address, **options)
+
+    monkeypatch.setattr(endpoint, "Connection", starting)
+    monkeypatch.setattr(endpoint, "RETRY_S", 0)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "in.aof").touch()
+    required = " ".join("x" for one in COMMANDS[name].params if one.required)
+    with pytest.raises(SystemExit):
+        ROOT.main([*name.split(), "-p", str(ports["locked"]), *ARGUMENTS.get(name, required).split()])
+    assert not failures
 
 
 @pytest.mark.parametrize(

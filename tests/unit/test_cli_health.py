@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
+from raftkv.cli import survey
+from raftkv.cli.connection import ReplyError
+from raftkv.cli.endpoint import Endpoint
 from raftkv.cli.health import Report, assess
 from raftkv.cli.members import health_text
 from tests.unit.test_cli_cluster import group, member
@@ -40,3 +45,36 @@ def follower(name, status=None, confirmed=False, **fields):
 )
 def test_verdict(reports, first):
     assert health_text(assess(reports)).startswith(first)
+
+
+def alone(last_contact_ms):
+    others = [member(name, lag=-1, connected=0, last_contact_ms=last_contact_ms) for name in ("n2", "n3")]
+    return [Report("n1", "db1:1", group(members=[FOLLOWING[0], *others], leader_id=""), {})]
+
+
+@pytest.mark.parametrize(
+    ("at_first", "lasts_s", "verdict", "waited_s"),
+    [
+        (ReplyError("LOADING the log"), 10, "healthy", 10),
+        (alone(last_contact_ms=-1), 10, "healthy", 10),  # the others have not started yet
+        ([follower("n2", leader_id="")], 10, "healthy", 10),
+        ([follower("n2", leader_id="")], 99, "unavailable", 15),
+        (alone(last_contact_ms=2000), 1, "healthy", 1),
+        (alone(last_contact_ms=2000), 99, "unavailable", 3),
+        ([leader(memory_full=True)], 99, "unavailable", 3),
+    ],
+)
+def test_only_a_start_or_an_election_is_awaited_until_the_timeout(at_first, lasts_s, verdict, waited_s, monkeypatch):
+    sleeps = []
+
+    def reports(_node):
+        if sum(sleeps) >= lasts_s:
+            return [leader()]
+        if isinstance(at_first, ReplyError):
+            raise at_first
+        return at_first
+
+    monkeypatch.setattr(survey, "time", SimpleNamespace(monotonic=lambda: sum(sleeps), sleep=sleeps.append))
+    monkeypatch.setattr(survey, "_survey", reports)
+    assert survey.check_health(Endpoint("127.0.0.1", 1, timeout_s=15)).verdict == verdict
+    assert sum(sleeps) == pytest.approx(waited_s, abs=0.2)
