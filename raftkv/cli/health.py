@@ -47,7 +47,7 @@ class Health:
     eventual_at: list[str]
     """The nodes known to serve eventual databases while there is no quorum."""
     recovering: bool
-    """Whether the outage may end by itself: a quorum of voters is up, or may still be starting."""
+    """Whether an election may end the outage: a quorum of voters is up, or may still be starting."""
 
 
 def best_view(reports: Sequence[Report]) -> Report:
@@ -82,7 +82,7 @@ def assess(reports: Sequence[Report]) -> Health:
     verdict = UNAVAILABLE if blockers else DEGRADED if problems else HEALTHY
     running = [one["node"] for one in members if one["node"] in by_node and one["state"] != "halted"]
     eventual_at = running if outage and view.membership.get("eventual_databases") else []
-    recovering = bool(outage) and _quorum_expected(members)
+    recovering = bool(outage) and not view.status.get("apply_paused") and _quorum_expected(members)
     return Health(verdict, blockers + problems, view.membership | {"members": members}, eventual_at, recovering)
 
 

@@ -88,7 +88,10 @@ def _probe(node: Endpoint, name: str, address: str, first: Report, found: dict[s
             return
         own = found[name] = replace(own, node=name)
         if own.membership["leader_id"] and not (own.status.get("halted") or own.status.get("apply_paused")):
-            found[name] = replace(own, confirmed=_confirm(connection, own, time.monotonic() + node.timeout_s))
+            confirmed = _confirm(connection, own, time.monotonic() + node.timeout_s)
+            found[name] = replace(own, confirmed=confirmed)
+            # The barrier may have waited for an election, and then it confirms a leader that ``own`` does not name.
+            found[name] = replace(_read(connection, address), node=name, confirmed=confirmed)
 
 
 def _confirm(connection: Connection, own: Report, deadline: float) -> bool | None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -62,6 +64,7 @@ def alone(last_contact_ms):
         (alone(last_contact_ms=2000), 1, "healthy", 1),
         (alone(last_contact_ms=2000), 99, "unavailable", 3),
         ([leader(memory_full=True)], 99, "unavailable", 3),
+        ([leader(status={"apply_paused": "entry 9", "waiting_for": ["n3"]}, confirmed=False)], 99, "unavailable", 3),
     ],
 )
 def test_only_a_start_or_an_election_is_awaited_until_the_timeout(at_first, lasts_s, verdict, waited_s, monkeypatch):
@@ -78,3 +81,19 @@ def test_only_a_start_or_an_election_is_awaited_until_the_timeout(at_first, last
     monkeypatch.setattr(survey, "_survey", reports)
     assert survey.check_health(Endpoint("127.0.0.1", 1, timeout_s=15)).verdict == verdict
     assert sum(sleeps) == pytest.approx(waited_s, abs=0.2)
+
+
+def test_a_barrier_that_outlasts_an_election_shows_the_new_leader(monkeypatch):
+    now = {"db1:7379": leader(), "db2:7379": follower("n2"), "db3:7379": follower("n3")}
+
+    def confirm(address, *_):
+        if address == "db1:7379":  # the old leader is cut off
+            return False
+        now[address] = follower(now[address].node, term=8, leader_id="n3")
+        return True
+
+    monkeypatch.setattr(Endpoint, "connect", lambda node, _timeout_s: nullcontext(node.address))
+    monkeypatch.setattr(survey, "_read", lambda _, address: replace(now[address], address=address, confirmed=False))
+    monkeypatch.setattr(survey, "_confirm", confirm)
+    membership = survey.check_health(Endpoint("db1", 7379, timeout_s=600)).membership
+    assert (membership["leader_id"], membership["term"]) == ("n3", 8)
