@@ -5,6 +5,8 @@ from __future__ import annotations
 import socket
 import socketserver
 import threading
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 import typer.main
@@ -68,7 +70,7 @@ def test_all_have_the_same_options():
 @pytest.mark.parametrize(
     ("options", "explanation"),
     [
-        ("--address 127.0.0.1:{closed} --timeout 0.02", "Connection refused"),
+        ("--address 127.0.0.1:{closed}", "Connection refused"),
         ("-h 127.0.0.1:{frozen} --timeout 0.02", "no answer within 0.02 s"),
         ("-h a..b -p {closed}", "unknown host"),  # fails before any DNS query
         ("-p {locked}", "requires a password"),
@@ -77,6 +79,7 @@ def test_all_have_the_same_options():
     ],
 )
 def test_a_failure_is_one_line(name, options, explanation, ports, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(endpoint, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=lambda _s: None))
     monkeypatch.chdir(tmp_path)
     (tmp_path / "in.aof").touch()
     required = " ".join("x" for one in COMMANDS[name].params if one.required)
