@@ -337,6 +337,19 @@ def test_the_import_is_no_replica_for_failover_and_wait(shared_cluster, source, 
         wait_until(lambda: contents(shared_cluster) == contents_of_redis(replica), "the write", 60)
 
 
+def test_a_master_that_sentinel_has_replaced_is_not_safe(shared_cluster, source, follow, tmp_path):
+    """The test sends Sentinel's commands itself, because a real one takes half a minute."""
+    (tmp_path / "replica").mkdir()
+    with running(tmp_path / "replica", replicaof=address(source).replace(":", " ")) as replica:
+        wait_until(lambda: source.info().get("slave0", {}).get("state") == "online", "the replica", 60)
+        following = follow(shared_cluster, f"redis://{address(source)}")
+        caught_up(source, shared_cluster)
+        source.publish("__sentinel__:hello", "hello")
+        following.wait("safe")
+        do(replica, "REPLICAOF NO ONE", "SET after 1")
+        wait_until(lambda: "Sentinel may have promoted" in following.output.read_text(), "the warning", 60)
+
+
 @pytest.fixture
 def shards(tmp_path):
     """A Redis Cluster of two masters, and a replica of the first."""

@@ -13,6 +13,7 @@ from raftkv.cli.moving.inflow import Inflow
 from raftkv.cli.moving.lag import Lag
 from raftkv.cli.moving.link import Position, Stream
 from raftkv.cli.moving.remote import Remote
+from raftkv.cli.moving.sentinel import FailoverWatch
 from raftkv.cli.moving.target import Target
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError, RaftKVError, UnknownOutcomeError
@@ -174,3 +175,20 @@ def test_a_wrong_url_is_explained_without_its_password(url):
     with pytest.raises(ValueError, match="redis://") as raised:
         Remote(url)
     assert "secret" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("monitored", "port", "later", "suspected"),
+    [
+        (True, 6380, [(1, {}), (30, {}), (31, {})], [True, True, False]),
+        (True, 6380, [(1, {}), (2, {"slave0": "ip=::1,port=6380,state=online"})], [True, False]),
+        (True, 6380, [(1, {}), (2, {"role": "slave"})], [True, False]),
+        (True, 0, [(1, {})], [False]),
+        (False, 6380, [(1, {})], [False]),
+    ],
+)
+def test_a_replica_that_leaves_under_sentinel_may_have_been_promoted(monitored, port, later, suspected):
+    watch = FailoverWatch()
+    watch.monitored = monitored
+    assert not watch.suspicion({"role": "master", "slave0": f"ip=::1,port={port},state=online,offset=7,lag=0"}, 0)
+    assert [bool(watch.suspicion({"role": "master"} | info, now)) for now, info in later] == suspected

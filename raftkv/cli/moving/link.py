@@ -60,6 +60,8 @@ class Stream:
         """After all that was given out."""
         self.setslot_offset = 0
         """After the last CLUSTER SETSLOT, which Valkey refuses unless all replicas acknowledge it."""
+        self.has_sentinel = False
+        """Whether a Sentinel's hello message has passed."""
         self._offset, self._database = position.offset, position.database
         self._parser = RequestParser()
         self._queued: list[Step] = []
@@ -78,6 +80,8 @@ class Stream:
                 self._database = int(argv[1])
             elif name == b"CLUSTER" and argv[1].upper() == b"SETSLOT":
                 self.setslot_offset = self._offset
+            elif name == b"PUBLISH" and argv[1] == b"__sentinel__:hello":
+                self.has_sentinel = True
             elif name in _WHOLE_SLOTS:
                 raise RaftKVError(
                     f"Redis is migrating or flushing whole slots at once ({shown(b' '.join(argv[:2]))}), which cannot be "

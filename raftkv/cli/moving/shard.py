@@ -13,6 +13,7 @@ from raftkv.cli.moving.lag import Lag
 from raftkv.cli.moving.link import Link, Position, Stream, linked
 from raftkv.cli.moving.redis_cluster import Node, View, read_view
 from raftkv.cli.moving.remote import LinkError, Remote, info_of
+from raftkv.cli.moving.sentinel import FailoverWatch
 from raftkv.clock import SystemClock
 from raftkv.commands.args import shown
 from raftkv.errors import RaftKVError
@@ -38,6 +39,7 @@ class Shard:
         """The server's latest reply to INFO."""
         self._skip_unsupported = skip_unsupported
         self._stream = Stream(Position())
+        self._failover = FailoverWatch()
         self._connections = ExitStack()
         self._control: Any = None
         self._clock = SystemClock()
@@ -122,6 +124,9 @@ class Shard:
             return "Redis has paused writes for FAILOVER; if it has no real replica, send it FAILOVER ABORT"
         if info.get("master_link_status") == "down" or info.get("master_replid") != self._stream.position.history:
             return "Redis has lost its own master, or has a new one"
+        self._failover.monitored |= self._stream.has_sentinel
+        if suspicion := self._failover.suspicion(info, asked_at):
+            return suspicion
         self.lag.mark(asked_at, int(info["master_repl_offset"]))
         return ""
 
