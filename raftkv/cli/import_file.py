@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sys
 from contextlib import nullcontext
-from pathlib import Path
 from typing import Annotated, Final
 
 import typer
@@ -67,22 +66,18 @@ def import_file(
 
     if follow and "://" not in file:
         raise typer.BadParameter("--follow takes a running Redis: redis://HOST:PORT")
-    to, user, password = endpoint.address, endpoint.user, endpoint.password
     try:
         chosen = parse_databases(database or ())
         remote = Remote(file, redis_password) if "://" in file else None
-        if remote is not None or Path(file).is_file() or Path(file).is_dir() or file == "-":
-            endpoint.check()  # a source that cannot be read is reported first
         if remote is not None:
             chosen = remote.databases(chosen)
-            with importer.Sender(to, user, password) as sender:
+            endpoint.check()
+            with importer.Sender(endpoint.address, endpoint.user, endpoint.password) as sender:
                 sender.reach()  # before Redis is put to the trouble of a copy
                 if follow:
                     sys.exit(Follower(remote, sender, chosen, skip_unsupported=skip_unsupported, as_json=as_json).run())
         with nullcontext(file) if remote is None else copies_of(remote) as source:
-            report = importer.run(
-                source, to, user=user, password=password, skip_unsupported=skip_unsupported, databases=chosen
-            )
+            report = importer.run(source, endpoint, skip_unsupported=skip_unsupported, databases=chosen)
     except (RaftKVError, OSError, ValueError) as error:
         print(f"raftkv import: {error.message if isinstance(error, RaftKVError) else error}", file=sys.stderr)
         raise typer.Exit(EXIT_FAILED) from None

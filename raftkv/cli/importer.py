@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from raftkv.cli import tls
+from raftkv.cli.endpoint import Endpoint
 from raftkv.client import RaftKV
 from raftkv.clock import SystemClock
 from raftkv.errors import RaftKVError
@@ -186,10 +187,8 @@ class Sender:
 
 def run(
     file: str | Sequence[ShardFile],
-    to: str,
+    to: Endpoint,
     *,
-    user: str,
-    password: str,
     skip_unsupported: bool,
     databases: Mapping[int, int] | None = None,
 ) -> dict[str, Any]:
@@ -208,7 +207,8 @@ def run(
             source.name = "standard input" if file == "-" else ""
         for _ in _shown(source, "checking"):
             pass
-        with Sender(to, user, password) as sender:
+        to.check()
+        with Sender(to.address, to.user, to.password) as sender:
             _send(source, sender, counts)
     return _report(source, counts, sender.sent, time.monotonic() - began)
 

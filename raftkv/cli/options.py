@@ -6,7 +6,7 @@ import inspect
 import sys
 from collections.abc import Callable
 from enum import StrEnum
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NoReturn
 
 import typer
 
@@ -83,7 +83,12 @@ def _is_flag(context: typer.Context, name: str) -> bool:
     return source is not None and source.name == "COMMANDLINE"
 
 
-def _host_and_port(context: typer.Context, address: str, host: str, port: int) -> tuple[str, int]:
+def _fail(context: typer.Context, message: str) -> NoReturn:
+    print(f"raftkv {context.find_root().invoked_subcommand}: {message}", file=sys.stderr)
+    raise typer.Exit(1) from None
+
+
+def _host_and_port(context: typer.Context, alias: str, address: str, host: str, port: int) -> tuple[str, int]:
     """A flag wins over a variable."""
     try:
         if address:
@@ -92,6 +97,8 @@ def _host_and_port(context: typer.Context, address: str, host: str, port: int) -
             return host.removeprefix("[").removesuffix("]"), port
         host, own_port = split_address(host)
     except ValueError as error:
+        if address and alias:  # a malformed --to or --from has always had exit code 1
+            _fail(context, str(error))
         raise typer.BadParameter(str(error), param_hint="--address" if address else "--host") from None
     if not _is_flag(context, "node_port"):
         return host, own_port
@@ -109,17 +116,16 @@ def connects(command: Callable[..., None], *, alias: str = "", retries: bool = F
 
     def call(**given: Any) -> None:
         context = given["context"] if "context" in own else given.pop("context")
-        host, port = _host_and_port(context, *(given.pop(f"node_{name}") for name in ("address", "host", "port")))
+        host, port = _host_and_port(
+            context, alias, *(given.pop(f"node_{name}") for name in ("address", "host", "port"))
+        )
         if not (timeout := min(given.pop("node_timeout"), TIMEOUT_S_MAX)) > 0:
             raise typer.BadParameter("more than 0 seconds are needed", param_hint="--timeout")
         endpoint = Endpoint(host, port, given.pop("node_user"), given.pop("node_password"), timeout, retries)
         try:
             command(endpoint=endpoint, **given)
         except (ConnectError, AuthError) as error:
-            while context.parent.parent is not None:
-                context = context.parent
-            print(f"raftkv {context.info_name}: {getattr(error, 'message', error)}", file=sys.stderr)
-            raise typer.Exit(1) from None
+            _fail(context, str(getattr(error, "message", error)))
 
     parameters = [
         inspect.Parameter("context", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context),

@@ -19,7 +19,7 @@ TLS = {"--tls", "--cacert", "--cert", "--key", "--insecure"}
 SHARED = {"--address", "--host", "-h", "--port", "-p", "--user", "--pass", "-a", "--timeout", *TLS}
 OTHERS = {"server", "dev", "toxiproxy", "chaos run"}
 """These listen, or take a list of nodes."""
-ARGUMENTS = {"cli": "get k", "ctl": "get k", "backup": "-o out", "import": "in.aof"}
+ARGUMENTS = {"cli": "get k", "ctl": "get k", "backup": "-o out", "import": "in.rdb"}
 
 
 def walk(command, path=()):
@@ -81,7 +81,7 @@ def test_all_have_the_same_options():
 def test_a_failure_is_one_line(name, options, explanation, ports, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(endpoint, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=lambda _s: None))
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "in.aof").touch()
+    (tmp_path / "in.rdb").write_bytes(b"REDIS0004\xff")
     required = " ".join("x" for one in COMMANDS[name].params if one.required)
     words = [*options.format(**ports).split(), *ARGUMENTS.get(name, required).split()]
     with pytest.raises(SystemExit) as ended:
@@ -105,7 +105,7 @@ def test_a_node_that_is_starting_is_awaited(name, ports, tmp_path, monkeypatch):
     monkeypatch.setattr(endpoint, "Connection", starting)
     monkeypatch.setattr(endpoint, "RETRY_S", 0)
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "in.aof").touch()
+    (tmp_path / "in.rdb").write_bytes(b"REDIS0004\xff")
     required = " ".join("x" for one in COMMANDS[name].params if one.required)
     with pytest.raises(SystemExit):
         ROOT.main([*name.split(), "-p", str(ports["locked"]), *ARGUMENTS.get(name, required).split()])
