@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import MISSING, asdict, dataclass, fields, replace
 from datetime import UTC, datetime
 from struct import Struct
 from typing import Any, Protocol, TypeVar
@@ -54,6 +54,8 @@ class EventualPart:
     snapshot_bytes: int
     missing: str
     """Members whose latest writes it may lack."""
+    quarantined: int = 0
+    """How many keys it lacks because they were quarantined on the node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,7 +247,7 @@ class Backup:
         scalars = [one for one in fields(kind) if one.name != "eventual"]
         try:
             found = json.loads(text)[within] if within else json.loads(text)
-            made = kind(**{one.name: found[one.name] for one in scalars})
+            made = kind(**{one.name: found[one.name] for one in scalars if one.default is MISSING or one.name in found})
             if any(type(getattr(made, one.name)).__name__ != one.type for one in scalars):
                 raise TypeError("a field has another type")
             if any(isinstance(value, int) and value < 0 for value in asdict(made).values()):

@@ -57,7 +57,8 @@ def backup(
     stale: Annotated[
         bool,
         typer.Option(
-            "--stale", help="Take the newest snapshot that the node has: this needs no leader, and lacks later writes."
+            "--stale",
+            help="Take the node's newest snapshot of linearizable databases: this needs no leader, and lacks later writes.",
         ),
     ] = False,
     no_eventual: Annotated[bool, typer.Option("--no-eventual", help="Leave eventual databases out.")] = False,
@@ -67,6 +68,9 @@ def backup(
 
     Nobody has to stop: the node writes a snapshot in a process of its own. What arrives is verified as it comes, down
     to the last byte of its content; a FILE is there only if it is complete, synced and verified.
+
+    Eventual databases are included from cluster version 4 on. If they lack the writes of an unreachable member or a
+    quarantined key, a warning says so and the exit code is still 0.
     """
     if context.invoked_subcommand is not None:
         return
@@ -93,7 +97,7 @@ def backup(
         remedy = "" if no_eventual else ", which need cluster version 4. redis-cli --rdb FILE takes them, too"
         print(f"not in it: eventual databases ({remote.left_out}){remedy}", file=sys.stderr)
     if as_json:
-        print(missing_writes(info.origin), end="", file=sys.stderr)
+        print(omissions(info.origin), end="", file=sys.stderr)
         took = {"seconds": round(time.monotonic() - began, 3)}
         print(json.dumps(fields(info) | took | {"left_out": remote.left_out}))
         return
@@ -135,7 +139,7 @@ def told(info: BackupInfo) -> str:
     from raftkv.offline.backup import show_time
 
     origin, facts, part = info.origin, info.facts, info.origin.eventual
-    eventual = f"eventual databases ({part.databases}): {part.keys:,} keys\n{missing_writes(origin)}" if part else ""
+    eventual = f"eventual databases ({part.databases}): {part.keys:,} keys\n{omissions(origin)}" if part else ""
     return (
         f"cluster {origin.cluster_id}, taken from {origin.node_id} at {show_time(origin.taken_ms)} ({origin.program})\n"
         f"up to entry {origin.index}, term {origin.term}, of {show_time(facts.stamp_ms)}\n"
@@ -143,14 +147,20 @@ def told(info: BackupInfo) -> str:
     )
 
 
-def missing_writes(origin: Origin) -> str:
-    """A line that names the members whose latest writes the backup may lack; empty if there are none."""
-    if origin.eventual is None or not origin.eventual.missing:
-        return ""
-    return (
-        f"warning: eventual databases may lack the latest writes of {origin.eventual.missing}: "
-        f"unreachable from {origin.node_id}, or too far ahead of it\n"
-    )
+def omissions(origin: Origin) -> str:
+    """A warning line for each thing that the backup's eventual databases may lack; empty if they are complete."""
+    part, lines = origin.eventual, ""
+    if part is not None and part.missing:
+        lines += (
+            f"warning: eventual databases may lack the latest writes of {part.missing}: "
+            f"unreachable from {origin.node_id}, or too far ahead of it\n"
+        )
+    if part is not None and part.quarantined:
+        lines += (
+            f"warning: eventual databases lack {part.quarantined:,} key(s) quarantined on {origin.node_id}: "
+            "its log names them, and another node may have them intact\n"
+        )
+    return lines
 
 
 def _fail(error: RaftKVError | OSError) -> NoReturn:
@@ -207,7 +217,8 @@ class RemoteSnapshot:
         part = None
         if "eventual_size" in begun:
             keys, size = int(begun["eventual_keys"]), int(begun["eventual_size"])
-            part = EventualPart(begun["eventual_databases"], keys, size, begun["eventual_missing"])
+            quarantined = int(begun["eventual_quarantined"])
+            part = EventualPart(begun["eventual_databases"], keys, size, begun["eventual_missing"], quarantined)
         self._id = begun["id"]
         self._piece = int(begun["piece"])
         self.left_out = begun.get("left_out", "")  # older nodes have no eventual databases

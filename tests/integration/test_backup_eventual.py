@@ -7,11 +7,13 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
+import redis
 
+from raftkv.offline.points import of_backup
 from raftkv.versions import V4
 from tests.integration.releases import SECOND
 from tests.integration.test_backup import as_json, asked, emptied, run
-from tests.integration.test_eventual import clients, wait_served
+from tests.integration.test_eventual import BUGS, clients, wait_served
 
 
 def readiness(cluster, place, path="/ready/eventual"):
@@ -37,6 +39,7 @@ def test_a_backup_has_every_members_writes_and_becomes_a_cluster(make_cluster, t
     old = make_cluster(eventual="1", faults="yes", pending_drain_batch_size=10, pending_drain_batch_delay_ms=100)
     wait_served(old)
     old.wait_until(lambda: all(old.status(n)["cluster_version"] == str(V4) for n in range(3)), "cluster version 4")
+    old.wait_until(lambda: all(readiness(old, n)[0] == 200 for n in range(3)), "the first exchange")
     one, two, three = clients(old)
     one.set("text", "a", ex=10_000)
     one.rpush("list", "a", "b")
@@ -94,6 +97,26 @@ def test_a_backup_has_every_members_writes_and_becomes_a_cluster(make_cluster, t
     new.wait_until(lambda: readiness(new, 0)[0] == 200, "readiness after a start without a leader")
     assert content(clients(new)[0]) == ("25", *expected[1:])
     assert as_json("backup", *asked(new, 0), "-o", tmp_path / "stale", "--stale")["eventual"]["missing"] == "n2"
+
+
+def test_a_quarantined_key_costs_a_backup_only_that_key(make_cluster, tmp_path):
+    cluster = make_cluster(1, start=False, eventual="1")
+    cluster.patches[0] = BUGS
+    cluster.start(0)
+    wait_served(cluster)
+    cluster.wait_until(lambda: cluster.status(0)["cluster_version"] == str(V4), "cluster version 4")
+    (client,), file = clients(cluster), tmp_path / "backup"
+    clients(cluster, 0)[0].set("order", 1)
+    client.incr("{unloggable}same shard")
+    with pytest.raises(redis.ResponseError, match="internal error"):
+        client.sadd("unloggable", "x")
+
+    assert "lack 1 key(s) quarantined on n1" in run("backup", *asked(cluster, 0), "-o", file).stderr
+    assert as_json("backup", "verify", file)["eventual"]["quarantined"] == 1
+    databases = of_backup(str(file)).databases
+    assert (set(databases[0].keys()), set(databases[1].keys())) == ({b"order"}, {b"served", b"{unloggable}same shard"})
+    with pytest.raises(redis.ResponseError, match="quarantined"):
+        client.smembers("unloggable")
 
 
 def peers_of(cluster, place):

@@ -76,6 +76,7 @@ async def _eventual_part(node: Node) -> tuple[OpenSnapshot | None, dict[bytes, R
             b"eventual_databases": ",".join(map(str, sorted(store.views))).encode(),
             b"eventual_keys": sum(view.size for view in store.views.values()),
             b"eventual_missing": ",".join(missing).encode(),
+            b"eventual_quarantined": store.withheld.total(),
         }
         snapshot = await write_snapshot(store, node.settings.data_dir, node.settings.snapshot_level)
     return snapshot, about | {b"eventual_size": snapshot.size_bytes}

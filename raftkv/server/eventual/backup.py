@@ -57,15 +57,15 @@ async def catch_up(exchange: Exchange, calls: PeerCalls) -> list[str]:
 async def write_snapshot(store: Store, data_dir: Path, level: int) -> OpenSnapshot:
     """Have a child process write the store as it is now. The file has no name: closing it frees its space.
 
-    One call at a time. Raises CommandError.
+    Quarantined keys are left out. One call at a time. Raises CommandError.
     """
-    if store.withheld:
-        raise CommandError(f"a key of an eventual database is quarantined here; {REMEDY}")
     place = data_dir / DIRECTORY
     try:
         snapshots = SnapshotStore(str(place))
 
         def write() -> None:
+            # Only in the child. Members would take an omitted key for deleted, but a restored cluster never meets them.
+            store.withheld.clear()
             writer = snapshots.begin(META, level)
             for chunk in dump(store):
                 writer.write(chunk)
