@@ -12,8 +12,10 @@ from benchmarks.systems import resident_mib
 from chaos.cluster import wait_until
 from raftkv.config import CLUSTER_WIDE
 from raftkv.config_values import MIB
+from raftkv.versions import V4
 from tests.differential.test_import import running
 from tests.integration.conftest import SMALL
+from tests.integration.test_eventual import wait_served
 from tests.integration.test_replicas import caught_up, following
 
 OOM = "OOM command not allowed when used memory > 'maxmemory'."
@@ -176,6 +178,8 @@ def test_an_eventual_cache_evicts_without_a_leader_and_leaves_database_0_alone(m
     cluster = make_cluster(2, eventual="1", maxmemory="1mb", maxmemory_policy="allkeys-lru")
     orders = redis.Redis(port=cluster.ports[0])
     here, there = (redis.Redis(port=port, db=1) for port in cluster.ports)
+    wait_served(cluster)
+    wait_until(lambda: all(cluster.status(n)["cluster_version"] == str(V4) for n in range(2)), "cluster version 4")
     fill(orders, "order", 200)
     fill(here, "a", 2000)
     assert orders.set("more", 1)
@@ -183,10 +187,21 @@ def test_an_eventual_cache_evicts_without_a_leader_and_leaves_database_0_alone(m
     wait_until(lambda: 0.9 * MIB < used(there) <= MIB, "the limit")
     assert orders.dbsize() == 201
     assert sum(one.info("stats")["evicted_keys"] for one in (here, there)) >= 2000 - here.dbsize() > 1000
+    counters = here.pipeline()
+    for number in range(600):  # their tombstones will take three times the budget for an absent member
+        counters.incr(f"n{number}")
+    counters.execute()
+    wait_until(lambda: there.exists("n599"), "the counters")
+
     cluster.kill(1)
     fill(here, "b", 2000)
     assert here.exists("b1999")
     wait_until(lambda: used(here) <= MIB, "the limit")
+    wait_until(lambda: "stage=abandoned" in cluster.log(0, 500), "a full cache that abandons the member")
+    kept = set(here.keys())
+    cluster.start(1)
+    cluster.wait_ready()
+    wait_until(lambda: set(there.keys()) == set(here.keys()) <= kept, "the same keys, and no evicted one")
 
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "noeviction"])

@@ -227,7 +227,7 @@ class EventualDatabases:
             self._allow_eviction()
             self._evictor.step()
             retention, limit = self.exchange.retention, self._budget.limit
-            retention.maxmemory, retention.room = limit, self._budget.eventual_room if limit else None
+            retention.maxmemory, retention.room = limit, limit - self._budget.used if limit else None
             if self._forgetting is None:
                 self._forget()
             self._tell()
