@@ -5,6 +5,8 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from collections.abc import Iterator
+from itertools import islice
+from random import Random
 from sys import getsizeof
 from typing import TYPE_CHECKING, Any, Final
 
@@ -135,6 +137,12 @@ class View(Database):
         marks = value.marks
         stamps = len(marks) - len(value.counted or ())
         return size + _ENTRY_BYTES + getsizeof(marks) + _STAMP_BYTES * stamps + _CELL_BYTES * (len(marks) - stamps)
+
+    def draw_expiring(self, count: int, rng: Random) -> list[bytes]:
+        """Keys that :meth:`due` has yielded are not in the index. The oldest deadlines stand in for their share."""
+        total = len(self._expires)
+        unindexed = count * (total - len(self._by_deadline)) // total if count < total else 0
+        return [*islice(self._expires, unindexed), *super().draw_expiring(count - unindexed, rng)]
 
     # ------------------------------------------------------------ metadata
     def set_mark(self, shard: int, key: bytes, mark: Mark | None) -> None:

@@ -126,6 +126,22 @@ def test_a_healed_partition_is_bounded_and_brings_no_evicted_key_back(drain_thre
     assert all(0.75 * LIMIT < one.used <= LIMIT for one in caches.budgets.values())
 
 
+@pytest.mark.parametrize("policy", [one for one in POLICIES if one.startswith("volatile")])
+@pytest.mark.parametrize("options", [(), ("EX", 1000)], ids=["lasting", "expiring"])
+def test_expired_keys_that_are_kept_for_an_absent_member_are_evicted(policy, options):
+    caches = Caches(policy, nodes=2, grace_s=0.2)
+    caches.write("n1", "old", 470, "PX", 500)
+    caches.wait(0.1)
+    caches.world.sever("n1", "n2")
+    caches.wait(1)
+    view = caches.world.members["n1"].store.views[DATABASE]
+    assert (view.size, caches.world.members["n1"].run("KEYS", "*")) == (470, [])
+    for turn in range(20):
+        caches.write("n1", f"new{turn}", 5, *options)
+    assert caches.budgets["n1"].used <= LIMIT
+    assert len(list(view.keys())) > 80
+
+
 def test_a_read_among_writes_is_reported_to_other_members():
     caches = Caches(nodes=1)
     caches.write("n1", "key", 1)
