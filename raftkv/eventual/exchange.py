@@ -66,6 +66,8 @@ class Exchange:
         self.feed.keep(KEPT_SHARE * limits.drain_threshold, store.seen)
         self.peers: dict[str, Peer] = {}
         self.counters = Counters()
+        self.on_received: Callable[[], None] = lambda: None
+        """Called after other members' changes were applied: from a message, or later from the backlog."""
         self._send = send
         self._journal = journal
         self.retention = Retention(store, limits.retained_bytes, limits.grace_s, limits.away_s)
@@ -140,6 +142,7 @@ class Exchange:
             self._inbox.append((name, peer, message))
         else:
             self._handle(name, peer, message, now)
+            self.on_received()
 
     def _handle(self, name: str, peer: Peer, message: Message, now: float) -> None:
         if message.hello is not None:
@@ -332,6 +335,7 @@ class Exchange:
         self._applied = 0
         if self._merge is not None or self._inbox:
             self._work_off(now)
+            self.on_received()
         if self._merge is not None:
             return
         for name, peer in self.peers.items():

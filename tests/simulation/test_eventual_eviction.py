@@ -10,9 +10,10 @@ from chaos.sim.eventual import DATABASE, EventualWorld
 from raftkv.config import Settings
 from raftkv.config.declared import POLICIES
 from raftkv.errors import OutOfMemoryError
+from raftkv.eventual.exchange import APPLIED_A_STEP
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
-from raftkv.server.eventual.eviction import KEYS_PER_STEP, Evictor
+from raftkv.server.eventual.eviction import KEYS_PER_STEP, SYNC_S, TAKEOVER_S, Evictor
 from raftkv.server.memory import Budget
 from tests.simulation.eventual_single_writer import drain
 from tests.unit.test_memory import Node, commands
@@ -37,14 +38,13 @@ class Caches:
         budget.eventual_evicts = True
         evictor = Evictor(name, budget, member.runner, member.exchange, lambda: self.world.now, lambda: True)
         self.budgets[name], self.evictors[name], self.machines[name] = budget, evictor, machine
-        receive = member.exchange.receive
+        on_received = member.exchange.on_received
 
-        def received(*message):
-            receive(*message)
-            evictor.after_message()
+        def received():
+            on_received()
             self.peak = max(self.peak, budget.used)
 
-        member.exchange.receive = received
+        member.exchange.on_received = received
         evictor.step()
 
     def write(self, name, prefix, count, *options):
@@ -62,6 +62,10 @@ class Caches:
     def converge(self):
         drain(self.world)
         self.wait(1)
+        # Which keys a sample holds depends on the hash seed, and with them how long the members need to catch up.
+        until = self.world.now + SYNC_S + TAKEOVER_S * len(self.budgets)
+        while self.world.now < until and any(one.eventual_excess for one in self.budgets.values()):
+            self.wait(0.1)
         drain(self.world)
         first, *others = (one.content() for one in self.world.members.values())
         assert all(one == first for one in others)
@@ -101,6 +105,37 @@ def test_a_lowered_limit_is_reached_once_and_not_three_times(first_evicts):
         budget.heed(LIMIT // 2)
     caches.wait(3)
     caches.assert_full(LIMIT // 2)
+
+
+def test_members_that_waited_for_each_other_do_not_all_evict_at_once():
+    caches = Caches()
+    caches.write("n2", "key", 450)
+    caches.converge()
+    for name, budget in caches.budgets.items():
+        caches.write(name, name, 1)
+        budget.heed(3 * LIMIT // 4)
+        caches.evictors[name].step()
+    caches.world.now += 3 * TAKEOVER_S
+    for name, member in caches.world.members.items():
+        caches.evictors[name].step()
+        for peer in member.exchange.peers.values():
+            peer.passed = member.exchange.feed.head
+        caches.evictors[name].step()
+    assert [name for name, one in caches.machines.items() if one.memory.evicted_keys] == ["n1"]
+
+
+def test_writes_that_a_member_applies_in_later_steps_are_not_taken_for_its_own():
+    caches = Caches(nodes=2)
+    caches.write("n1", "key", 520)
+    caches.converge()
+    caches.world.members["n1"].transaction([("SET", n, "v", "EX", 1000) for n in range(3 * APPLIED_A_STEP)])
+    caches.evictors["n1"].after_commands()
+    for _ in range(50):  # as in the service, where received records start a turn
+        caches.world.step(0.02)
+        caches.evictors["n2"].after_commands()
+    caches.converge()
+    assert caches.machines["n2"].memory.evicted_keys == 0
+    caches.assert_full()
 
 
 @pytest.mark.parametrize("drain_threshold", [50, 10_000], ids=["shards", "operations"])

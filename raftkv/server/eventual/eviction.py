@@ -65,7 +65,8 @@ class Evictor:
         self._barrier: int | None = None
         """The position in the feed when the present excess was first seen."""
         self._lowest = 0
-        self._progress_s = 0.0
+        self._progress_s = self._syncing_s = 0.0
+        exchange.on_received = self._after_receiving
 
     @property
     def pending(self) -> bool:
@@ -95,8 +96,8 @@ class Evictor:
             self._own = max(self._own + self._growth(), 0)
             self._evict()
 
-    def after_message(self) -> None:
-        """Free what another member's message has added beyond the slack."""
+    def _after_receiving(self) -> None:
+        """Free what other members' changes have added beyond the slack."""
         self._received = max(self._received + self._growth(), 0)
         self._evict()
 
@@ -113,8 +114,11 @@ class Evictor:
             self._barrier = self._exchange.feed.head
         peers = {name: peer for name, peer in self._exchange.peers.items() if peer.up}
         synced = all(peer.passed >= self._barrier for peer in peers.values())
-        wait_s = TAKEOVER_S * sum(name < self._name for name in peers) + (0 if synced else SYNC_S)
-        if self._rest or now - self._progress_s >= wait_s:
+        syncing = not synced and now - self._progress_s < SYNC_S
+        if syncing:  # the turns begin afterwards, or all would be due together
+            self._syncing_s = now
+        wait_s = TAKEOVER_S * sum(name < self._name for name in peers)
+        if self._rest or (not syncing and now - max(self._progress_s, self._syncing_s) >= wait_s):
             self._barrier, self._rest = None, excess
             self._evict()
 

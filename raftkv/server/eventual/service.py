@@ -526,7 +526,6 @@ class EventualDatabases:
             self._log.error("a message about eventual databases is not understood", peer=peer, reason=error.message)
         except Exception as error:  # noqa: BLE001 -- the exchange has logged what it applied, and asks for the rest again
             internal_errors.report("eventual", error, peer=peer)
-        self._evictor.after_message()
         if self._telling is None:
             self._telling = self._loop.call_soon(self._tell_more)
 
