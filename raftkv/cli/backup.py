@@ -32,7 +32,9 @@ SHOW_S: Final = 0.2
 EXIT_FAILED: Final = 1
 
 app = typer.Typer(
-    help="Back up a running cluster into one file, from any node; look at backups and verify them.",
+    help="Back up a running cluster into one file, from any node; look at backups and verify them.\n\n"
+    "Eventual databases are included from cluster version 4 on. If they lack the writes of an unreachable member or a "
+    "quarantined key, a warning says so and the exit code is still 0.",
     invoke_without_command=True,
 )
 File = Annotated[Path, typer.Argument(metavar="FILE", help="A backup.", show_default=False)]
@@ -68,9 +70,6 @@ def backup(
 
     Nobody has to stop: the node writes a snapshot in a process of its own. What arrives is verified as it comes, down
     to the last byte of its content; a FILE is there only if it is complete, synced and verified.
-
-    Eventual databases are included from cluster version 4 on. If they lack the writes of an unreachable member or a
-    quarantined key, a warning says so and the exit code is still 0.
     """
     if context.invoked_subcommand is not None:
         return
