@@ -28,6 +28,9 @@ CHUNK_MARK: Final = b"C"
 """Begins a chunk in the log."""
 CHUNK_BYTES: Final = 256 * 1024
 """A row or a chunk ends when it is this long. A single string or element is never split."""
+OPERATIONS_PER_CELL: Final = 32
+OPERATION_BYTES: Final = 1024 * 1024
+"""Bounds of a chunk's operations, beside its rows. They are only copied, and must keep up with the writes."""
 
 
 class Chunk(msgspec.Struct, array_like=True, gc=False):
@@ -80,7 +83,7 @@ def scan(current: Callable[[], object], kind: int) -> Iterator[tuple[bytes, Cell
 
 
 class Export:
-    """One outgoing transfer. ``most`` bounds the cells and the operations of a chunk."""
+    """One outgoing transfer. ``most`` bounds the cells of a chunk."""
 
     def __init__(self, store: Store, feed: Feed, shard: int, most: int) -> None:
         self.shard = shard
@@ -90,25 +93,35 @@ class Export:
         self._base = list(store.seen[shard].values())
         self._rows = self._read()
         self._number = 0
+        self._unsent: Chunk | None = None
+
+    def put_back(self, chunk: Chunk) -> None:
+        """Return a chunk that could not be sent. It is no longer the last, because more operations may come."""
+        chunk.vector, self._unsent = None, chunk
 
     def next(self) -> Chunk:
         """The next chunk. It must not be sent if the shard is withheld after this call."""
+        if self._unsent is not None:
+            chunk, self._unsent = self._unsent, None
+            return chunk
         chunk = Chunk(self._store.clock.replica, self._number, self.shard, self._base, [], [])
         self._number += 1
-        size = cells = 0
+        size = 0
         for shard, _, raw in self._feed.since(self.position):
-            if len(chunk.operations) >= self._most or size >= CHUNK_BYTES:
-                return chunk
+            if len(chunk.operations) >= OPERATIONS_PER_CELL * self._most or size >= OPERATION_BYTES:
+                break
             self.position += 1
             if shard == self.shard:
                 chunk.operations.append(raw)
                 size += len(raw)
+        size = cells = 0
         for row, count in self._rows:
             chunk.rows.append(row)
             size, cells = size + len(row), cells + count
             if cells >= self._most or size >= CHUNK_BYTES:
                 return chunk
-        chunk.vector = list(self._store.seen[self.shard].values())
+        if self.position == self._feed.head:
+            chunk.vector = list(self._store.seen[self.shard].values())
         return chunk
 
     def _read(self) -> Iterator[tuple[bytes, int]]:

@@ -77,14 +77,16 @@ class Exchange:
         store.staged.clear()  # transfers that a crash interrupted
         self._applied = 0
         """The cost of the operations received since the last step."""
-        self._behind_since: int | None = None
-        """The feed's head when the last step of expiry left keys that are due."""
+        self._written: int | None = None
+        """Local operations since the last step of expiry, if that left keys that are due."""
 
     # ------------------------------------------------------------ here
     def publish(self, told: list[Told]) -> None:
         """Commands of this node did these."""
         if self._merge is not None:
             self._merge.note(told)
+        if self._written is not None:
+            self._written += len(told)
         self.feed.add(told)
         self._journal([raw for _, _, raw in told])
 
@@ -150,6 +152,10 @@ class Exchange:
         elif message.number != peer.heard + 1:
             return  # of before a hello that is on its way
         peer.heard = message.number
+        if message.merging:
+            peer.moved_s = now
+        if message.head:  # no shard waits there any more, so an unfinished transfer was cancelled
+            self.store.staged.pop(peer.replica, None)
         if message.heard > peer.confirmed:
             peer.confirmed, peer.moved_s = message.heard, now
             while peer.marks and peer.marks[0][0] <= message.heard:
@@ -337,6 +343,7 @@ class Exchange:
             self._work_off(now)
             self.on_received()
         if self._merge is not None:
+            self._keep_alive(now)
             return
         for name, peer in self.peers.items():
             if not peer.up or now < peer.not_before:
@@ -352,7 +359,15 @@ class Exchange:
                 continue
             self._next(name, peer, now)
             self._ask_to_restore(name, peer, now)
-        self.feed.needed = min((one.at for one in self.peers.values() if one.known is not None), default=self.feed.head)
+        self.feed.needed = min(
+            (one.needed for one in self.peers.values() if one.known is not None), default=self.feed.head
+        )
+
+    def _keep_alive(self, now: float) -> None:
+        """A member that timed out during a long merge would answer the writes since then with another full sync."""
+        for name, peer in self.peers.items():
+            if peer.up and peer.known is not None and now >= max(peer.spoke_s + BEAT_S, peer.not_before):
+                self._tell(name, peer, Message(0, 0, merging=True), now)
 
     def _ask_to_restore(self, name: str, peer: Peer, now: float) -> None:
         """Request the shards that have quarantined keys. Back off, because merging them may fail every time."""
@@ -383,10 +398,13 @@ class Exchange:
         if (peer.doubts or peer.inform) and now >= peer.asked_s + RETRY_S:
             self._talk_of_shards(name, peer, peer.known, now)
         if peer.whole and self._send_shard(name, peer, peer.known, now):
-            return
+            # Operations wait, unless the feed might drop them: then the shards that are done would be sent again.
+            piling_up = self.pending(peer) > self.limits.drain_threshold or self.feed.half_full
+            if now < peer.not_before or not piling_up:
+                return
         behind = peer.at < peer.backlog
         found, at = self._missing(peer, self.limits.drain_batch if behind else 1 << 30)
-        # Whatever is still in peer.whole is withheld, so the peer must not conclude that it has everything.
+        # Whatever is still in peer.whole has not arrived, so the peer must not conclude that it has everything.
         caught_up = at == self.feed.head and not peer.whole
         if found or (caught_up and (peer.asked or now - peer.spoke_s >= BEAT_S)):
             head = 0 if peer.whole else at
@@ -412,8 +430,11 @@ class Exchange:
     def _send_shard(self, name: str, peer: Peer, known: list[Vector], now: float) -> bool:
         """Send the next shard that the peer needs whole. False if there is none, or all of them are withheld."""
         if peer.export is not None:
-            self._send_chunk(name, peer, peer.export, known, now)
-            return True
+            lacks = peer.whole[peer.export.shard]
+            if lacks is None or not contains(known[peer.export.shard], lacks):
+                self._send_chunk(name, peer, peer.export, known, now)
+                return True
+            peer.export = None  # another member was faster
         for shard, lacks in list(peer.whole.items()):
             if lacks is not None and contains(known[shard], lacks):
                 del peer.whole[shard]
@@ -433,8 +454,10 @@ class Exchange:
         if export.position < self.feed.first:
             return
         chunk = export.next()
-        if export.shard in self.store.withheld or not self._tell(name, peer, Message(0, 0, chunk=chunk), now):
+        if export.shard in self.store.withheld:
             return
+        if not self._tell(name, peer, Message(0, 0, chunk=chunk), now):
+            export.put_back(chunk)
         if chunk.vector is None:
             peer.export = export
         else:
@@ -448,7 +471,7 @@ class Exchange:
             if until <= now or contains(known[shard], floor):
                 del peer.doubts[shard]
                 if not contains(known[shard], floor):
-                    peer.whole[shard] = dict(floor)
+                    peer.require(shard, floor.values())
         peer.asked_s = now
         heard = {shard: list(self.store.seen[shard].values()) for shard in peer.inform}
         if (heard or peer.doubts) and self._tell(name, peer, Message(0, 0, shards=heard, ask=list(peer.doubts)), now):
@@ -496,7 +519,7 @@ class Exchange:
             if covers(peer.known[shard], stamp):
                 continue
             if shard in peer.whole:
-                peer.whole[shard] = None  # withheld: its operations will arrive as part of its state
+                peer.require(shard, [stamp])  # it will arrive as part of the shard's state
             else:
                 found.append(one)
                 size += len(raw)
@@ -531,13 +554,12 @@ class Exchange:
         """What is over is forgotten when all members have heard of it. True: call again soon, more is to be done."""
         if self._merge is not None:
             return False
-        # While behind, also remove one key for each operation since the last step, or writes could outrun expiry.
-        written = 0 if self._behind_since is None else self.feed.head - self._behind_since
-        removed, more = self.retention.expire(self.peers, now, written)
+        # While behind, also remove one key for each local write since the last step, or writes could outrun expiry.
+        removed, more = self.retention.expire(self.peers, now, self._written or 0)
         if removed:
             self.publish(removed)
-        self._behind_since = self.feed.head if more else None
         unfinished = self.retention.collect(self.peers, self.feed.head, self.publish)
+        self._written = 0 if more else None
         self.feed.spare_bytes = self.retention.budget_bytes
         return more or unfinished
 

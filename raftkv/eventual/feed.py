@@ -48,6 +48,11 @@ class Feed:
         """The number of the oldest that is kept."""
         return self.head - len(self.told)
 
+    @property
+    def half_full(self) -> bool:
+        """Whether operations that a member still needs may be dropped soon."""
+        return 2 * self._bytes > KEPT_BYTES
+
     def since(self, number: int) -> Iterator[Told]:
         """The operations from ``number`` on, found from the nearer end. Do not add any while iterating."""
         left = self.head - number

@@ -60,6 +60,8 @@ class Merge:
         self._local: dict[tuple[int, bytes], list[Operation]] = {}
         self._flushes: list[Operation] = []
         self._switched: set[tuple[int, bytes]] = set()
+        self._noted = 0
+        """Local operations since the last step. Each adds to the next step, or writes could outrun the merge."""
         self._work = self._run(chunks)
         join(store.seen[self.shard], self._theirs.values())
         for stamp in self._theirs.values():
@@ -68,7 +70,7 @@ class Merge:
 
     def step(self) -> bool:
         """Do a bounded amount of work. True if more remains."""
-        done = 0
+        done, self._noted = -self._noted, 0
         try:
             while done < self._most:
                 done += next(self._work)
@@ -84,6 +86,7 @@ class Merge:
         for shard, _, raw in told:
             if shard == self.shard:
                 self._file(decode_operation(raw), self._local)
+                self._noted += 1
 
     def _file(self, operation: Operation, by_key: dict[tuple[int, bytes], list[Operation]]) -> None:
         if operation.shard >= 0:

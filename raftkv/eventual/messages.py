@@ -59,6 +59,8 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     chunk: Chunk | None = None
     """In place of ``states``, from cluster version 4 on."""
     probe: Check | None = None
+    merging: bool = False
+    """The sender is merging a shard, and confirms nothing until it has finished."""
 
 
 _decode: Final = msgspec.msgpack.Decoder(Message).decode

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.eventual.chunks import Export
-from raftkv.eventual.stamps import Vector
+from raftkv.eventual.stamps import Stamp, Vector, join
 
 RESTORE_FIRST_S: Final = 0.5
 RESTORE_LAST_S: Final = 600.0
@@ -87,6 +88,17 @@ class Peer:
     """How often all shards were compared."""
     restore_at_s: float = 0.0
     restore_gap_s: float = RESTORE_FIRST_S
+
+    def require(self, shard: int, stamps: Iterable[Stamp]) -> None:
+        """Send a shard whole, unless the member gets these stamps, and all that were required before, from others."""
+        lacks = self.whole.setdefault(shard, {})
+        if lacks is not None:
+            join(lacks, stamps)
+
+    @property
+    def needed(self) -> int:
+        """The oldest operation of the feed that may still be sent to it."""
+        return self.at if self.export is None else min(self.at, self.export.position)
 
 
 class Counters:

@@ -176,6 +176,42 @@ def test_a_member_that_was_away_for_long_gets_the_data_itself(make_cluster):
     assert agree(cluster, lambda node: (node.dbsize(), node.get("gone"), node.get("key:1999"))) == (2001, None, "1999")
 
 
+def test_large_values_arrive_in_chunks_while_all_nodes_write_to_them(make_cluster):
+    cluster = make_cluster(eventual="1", faults="yes", pending_drain_threshold=10)
+    wait_served(cluster)
+    nodes, size = clients(cluster), 5000
+    for place in range(3):
+        cluster_wait(lambda at=place: int(cluster.status(at, "cluster_version")["cluster_version"]) >= V4, "version 4")
+    nodes[2].execute_command("FAULT", "CUT", "*")
+    for start in range(0, size, 100):
+        nodes[0].sadd("set", *range(start, start + 100))
+        nodes[0].rpush("list", *range(start, start + 100))
+    cluster_wait(lambda: nodes[1].llen("list") == size, "the values on the second node")
+    nodes[2].execute_command("FAULT", "HEAL")
+    added, removed = [], []
+
+    def write_and_look():
+        for node in nodes:
+            added.append(str(size + len(added)))
+            node.pipeline().sadd("set", added[-1]).rpush("list", added[-1]).execute()
+        removed.append(str(len(removed)))
+        nodes[0].srem("set", removed[-1])
+        return nodes[2].sismember("set", size - 1) and nodes[2].llen("list") >= size
+
+    wait_until(write_and_look, "the values on the node that was cut off")
+    written = {*map(str, range(size)), *added}
+
+    def complete(node):
+        return node.smembers("set") == written - {*removed} and sorted(node.lrange("list", 0, -1)) == sorted(written)
+
+    everywhere(cluster, complete)
+    agree(cluster, lambda node: node.lrange("list", 0, -1))
+    for place in range(3):
+        cluster.kill(place)
+    cluster.start(2)  # alone: what it has now comes from the chunks in its log
+    cluster_wait(lambda: nodes[2].sismember("set", size - 1) and nodes[2].llen("list") >= size, "the replayed log")
+
+
 def test_what_needs_all_nodes_is_refused(shared):
     node = clients(shared)[0]
     for words in (
@@ -514,6 +550,20 @@ def test_a_removed_member_refuses_writes_for_good(make_cluster, wait_until, down
     cluster.start(leaving)
     assert first_reply_to_a_write(client)
     assert client.get("served") == "1"
+
+
+def test_old_and_new_nodes_give_each_other_a_full_sync(make_cluster, releases):
+    cluster = releases.found(make_cluster(start=False, eventual="1", faults="yes", pending_drain_threshold=10), SECOND)
+    releases.restart(cluster, 0, CURRENT)
+    wait_served(cluster)
+    nodes = clients(cluster)
+    nodes[0].execute_command("FAULT", "CUT", "*")
+    for start in range(0, 2000, 50):
+        nodes[start // 50 % 2].sadd("set", *range(start, start + 50))
+        nodes[start // 50 % 2].incr(f"count{start % 3}")
+    nodes[0].execute_command("FAULT", "HEAL")
+    everywhere(cluster, lambda one: one.scard("set") == 2000)
+    everywhere(cluster, lambda one: one.mget("count0", "count1", "count2") == ["14", "13", "13"])
 
 
 def test_old_and_new_nodes_converge_during_a_rolling_upgrade(make_cluster, releases):

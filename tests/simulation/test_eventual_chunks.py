@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from itertools import count
+
 import pytest
 
 from chaos.sim.eventual import EventualWorld, Node
+from raftkv.eventual import feed
 from raftkv.eventual.contents import Content
 from raftkv.eventual.messages import decode_message
+from raftkv.eventual.retention import EXPIRED_A_STEP
 from raftkv.eventual.saved import replay
+from raftkv.eventual.shards import shard_of
 
 SIZE = 200
 ADD = {
@@ -88,3 +93,125 @@ def test_below_cluster_version_4_a_shard_is_sent_as_one_state():
         world.step()
         assert not any(decode_message(data).chunk for _, data in world.links["n1", "n2"])
     assert len(elements(world.members["n2"])) == SIZE
+
+
+def step_until(world, condition, steps=400):
+    for _ in range(steps):
+        if condition():
+            return
+        world.step()
+    pytest.fail("the condition was not reached")
+
+
+@pytest.mark.parametrize("writer", ["n1", "n2"])
+def test_a_sync_finishes_although_each_step_has_more_writes_than_a_chunk_has_cells(writer):
+    world = behind("set")
+    step_until(world, lambda: world.members["n2"].store.observed or writer == "n1")
+    for _ in range(200):
+        for _ in range(15):
+            world.members[writer].run("SADD", "k", 0)
+        world.step()
+        if len(elements(world.members["n2"])) == SIZE:
+            return
+    pytest.fail("the value did not arrive")
+
+
+def test_a_sync_finishes_although_it_takes_longer_than_the_feed_lasts(monkeypatch):
+    world = EventualWorld(1, nodes=2, drain_threshold=3)
+    world.sever("n1", "n2")
+    sender = world.members["n1"]
+    for one in range(40):
+        sender.run("SET", one, 0)
+    world.heal("n1", "n2")
+    step_until(world, lambda: world.members["n2"].content())
+    skipped = sender.exchange.counters.skipped
+    monkeypatch.setattr(feed, "KEPT_BYTES", 100 * feed.TOLD_BYTES)
+    for turn in range(100):
+        for one in range(10):
+            sender.run("SET", (10 * turn + one) % 40, turn)
+        world.step()
+    assert not sender.exchange.peers["n2"].whole
+    assert sender.exchange.counters.skipped == skipped
+
+
+def test_a_long_merge_does_not_make_the_sender_start_another_sync():
+    world = behind("set")
+    sender, receiver = world.members.values()
+    step_until(world, lambda: receiver.store.observed)
+    skipped = sender.exchange.counters.skipped
+    for turn in range(100):
+        sender.run("SADD", "k", SIZE + turn)
+        world.step(0.5)
+    world.settle(0.2)
+    assert sender.exchange.counters.skipped == skipped
+    assert elements(receiver) == list(range(SIZE + 100))
+
+
+def test_a_transfer_that_became_unnecessary_is_dropped_and_does_not_block_snapshots():
+    world = EventualWorld(1, drain_threshold=3, chunk_cells=2)
+    for other in ("n1", "n2"):
+        world.sever(other, "n3")
+    for one in range(SIZE):
+        world.members["n1"].run("SADD", "k", one)
+    step_until(world, lambda: len(elements(world.members["n2"])) == SIZE)
+    receiver = world.members["n3"]
+    world.heal("n1", "n3")
+    step_until(world, lambda: any(len(one) > SIZE // 3 for one in receiver.store.staged.values()))
+    world.heal("n2", "n3")
+    step_until(world, lambda: len(elements(receiver)) == SIZE)
+    assert receiver.store.staged
+    for _ in range(200):
+        world.step()
+        assert receiver.store.observed is None
+    assert not receiver.store.staged
+
+
+def test_a_shard_that_waits_for_a_member_keeps_the_writes_that_were_skipped_for_it():
+    world = EventualWorld(1, drain_threshold=3, chunk_cells=1, check_s=1000)
+    first, _, third = world.members.values()
+    for a, b in list(world.links):
+        world.sever(a, b)
+    early, late = sorted((b"a", b"b"), key=shard_of)
+    begin = first.store.clock.replica[-1]
+    if shard_of(early) < begin <= shard_of(late):
+        early, late = late, early
+    first.run("SADD", early, *range(2 * SIZE))
+    for one in range(5):
+        first.run("SADD", late, one)
+        third.run("SADD", late, 5 + one)
+    world.heal("n1", "n2")
+    world.heal("n1", "n3")
+    peer = first.exchange.peers["n2"]
+    step_until(world, lambda: peer.doubts)
+    step_until(world, lambda: not peer.doubts)
+    world.heal("n2", "n3")
+    world.settle(8)
+    assert [elements(one, late) for one in world.members.values()] == [list(range(10))] * 3
+
+
+def test_received_operations_do_not_enlarge_a_step_of_expiry():
+    world = EventualWorld(1, nodes=2)
+    node, other = world.members.values()
+    for one in range(3 * EXPIRED_A_STEP):
+        node.run("SET", one, "v", "PX", 1000)
+    world.settle(0.1)
+    world.wall.ms += 2000
+    node.exchange.peers["n2"].clock_ms = world.wall.ms
+    assert node.exchange.forget(world.now)
+    for one in range(50):
+        other.run("SET", f"other{one}", "v")
+    other.exchange.step(world.now)
+    for _, data in world.links["n2", "n1"]:
+        node.exchange.receive("n2", data, world.now)
+    assert node.run("GET", "other49") == b"v"
+    node.run("SET", "local", "v")
+    head = node.exchange.feed.head
+    node.exchange.forget(world.now)
+    assert node.exchange.feed.head - head == EXPIRED_A_STEP + 1
+
+
+def test_a_transfer_continues_after_the_link_refused_a_chunk(monkeypatch):
+    world, turns = behind("set"), count(1)
+    send = world.send
+    monkeypatch.setattr(world, "send", lambda a, b, data: (a != "n1" or next(turns) % 4 > 0) and send(a, b, data))
+    step_until(world, lambda: len(elements(world.members["n2"])) == SIZE)
