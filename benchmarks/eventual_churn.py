@@ -1,28 +1,39 @@
-"""Eventual databases under churn: ``python -m benchmarks.eventual_churn memory|sync``.
+"""Eventual databases under churn: ``python -m benchmarks.eventual_churn memory|steps|sync|expiry``.
 
-``memory`` runs three members for an hour of simulated time, with six new keys every ``--every`` seconds and a restart
-from a snapshot every ten minutes, and counts the interpreter's allocated blocks. The feed and the budget for absent
-members are scaled down with the write rate. ``sync`` measures real processes during the full sync of one large set.
+``memory`` runs three members for an hour of simulated time, with six new keys every ``--every`` seconds and counts the
+interpreter's allocated blocks. The feed and the budget for absent members are scaled down with the write rate.
+``steps`` measures the CPU time of each step of the full sync of one large set, in one process. ``sync`` measures the
+waits of clients of real processes during that sync. ``expiry`` writes keys with a short TTL to real processes.
 """
 
 from __future__ import annotations
 
 import argparse
 import gc
+import re
 import sys
 import tempfile
 import time
+from collections.abc import Callable
+from functools import partial
+from itertools import cycle
 from pathlib import Path
 
 from benchmarks.systems import ThreeEventual
 from chaos.sim.eventual import DATABASE, EventualWorld, Member
 from raftkv.cli.connection import Connection
+from raftkv.cli.resp import ErrorText, encode
+from raftkv.eventual.exchange import Limits
 from raftkv.eventual.saved import dump, load
+from raftkv.server.start import GC_GENERATIONS
 
 HOUR_S = 3600
-RESTART_S = 600
+REPORT_S = 600
 SYNC_WITHIN_S = 300
 BATCH = 1000
+TTL_MS = 1000
+PIPELINE = 100
+EXPIRY_REPORTS = 6
 
 
 def _restart(world: EventualWorld, name: str) -> None:
@@ -34,8 +45,8 @@ def _restart(world: EventualWorld, name: str) -> None:
     world.members[name] = fresh
 
 
-def memory(every_s: float, *, down: bool) -> None:
-    """Print the memory in use every ten simulated minutes."""
+def memory(every_s: float, *, down: bool, restarts: bool) -> None:
+    """Print the memory in use every ten simulated minutes; with ``restarts``, a member restarts after each report."""
     world = EventualWorld(1, drain_threshold=100, retained_bytes=100_000, check_s=60)
     present = world.names[: 2 if down else 3]
     for name in present if down else ():
@@ -50,31 +61,74 @@ def memory(every_s: float, *, down: bool) -> None:
         node.run("DEL", f"d{turn}")
         for _ in range(4):
             world.step(every_s / 4)
-        if turn % int(RESTART_S / every_s) == 0:
+        if turn % int(REPORT_S / every_s) == 0:
             for member in world.members.values():
                 member.entries.clear()  # the log is on disk
             gc.collect()
             keys = sum(map(len, node.store.views[DATABASE].entries))
+            stamps = sum(map(len, node.store.seen))
             print(
-                f"{len(present)} up, {world.now / 60:3.0f} min: {keys:6} keys tracked, {sys.getallocatedblocks():9} blocks"
+                f"{len(present)} up, {world.now / 60:3.0f} min: {keys:6} keys tracked, "
+                f"{stamps:5} version vector entries, {sys.getallocatedblocks():9} blocks"
             )
-            _restart(world, "n1")
-            for other in present[1:]:
-                world.heal("n1", other)
+            if restarts:
+                _restart(world, "n1")
+                for other in present[1:]:
+                    world.heal("n1", other)
+
+
+def steps(size: int) -> None:
+    """Print the CPU time of the longest call into the exchange on each side, while both write to the set."""
+    gc.set_threshold(*GC_GENERATIONS)
+    world = EventualWorld(1, nodes=2, drain_threshold=3, chunk_cells=Limits().chunk_cells)
+    world.sever("n1", "n2")
+    for start in range(0, size, BATCH):
+        world.members["n1"].run("SADD", "set", *range(start, start + BATCH))
+    spent: dict[str, list[float]] = {name: [] for name in world.names}
+
+    def timed(name: str, call: Callable[..., object], *arguments: object) -> object:
+        began = time.process_time()
+        result = call(*arguments)
+        spent[name].append(time.process_time() - began)
+        return result
+
+    for name, member in world.members.items():
+        for method in ("receive", "step", "forget"):
+            setattr(member.exchange, method, partial(timed, name, getattr(member.exchange, method)))
+    world.heal("n1", "n2")
+    while not world.members["n2"].run("SISMEMBER", "set", 0):
+        for name, member in world.members.items():
+            member.run("SADD", "set", name)
+        world.step()
+    world.settle(1)
+    for side, times in zip(("sender", "receiver"), spent.values(), strict=True):
+        print(f"{side}: {sum(times):.1f} s of CPU, longest step {max(times) * 1000:.0f} ms")
+
+
+def _connect(system: ThreeEventual) -> list[Connection]:
+    nodes = [Connection(*one.client, timeout_s=SYNC_WITHIN_S) for one in system.members]
+    for node in nodes:
+        node.ask("SELECT", "1")
+        node.ask("SADD", "set", "first")
+    return nodes
+
+
+def _pipeline(node: Connection, commands: list[tuple[str, ...]]) -> None:
+    node.send(b"".join(map(encode, commands)))
+    for _ in commands:
+        if isinstance(reply := node.read(), ErrorText):
+            raise SystemExit(f"a write failed: {reply}")
 
 
 def sync(size: int) -> None:
     """Print the longest wait of a client that writes to the set, on each node, while the last node catches up."""
     with tempfile.TemporaryDirectory() as folder, ThreeEventual(Path(folder)) as system:
-        nodes = [Connection(*one.client, timeout_s=SYNC_WITHIN_S) for one in system.members]
-        for node in nodes:
-            node.ask("SELECT", "1")
-            node.ask("SADD", "set", "first")
+        nodes = _connect(system)
         nodes[2].ask("FAULT", "CUT", "*")
         for start in range(0, size, BATCH):
             nodes[0].ask("SADD", "set", *map(str, range(start, start + BATCH)))
-        for _ in range(11 * BATCH):  # more operations than are sent one by one
-            nodes[0].ask("SADD", "set", "first")
+        for start in range(0, Limits().drain_threshold + 1, PIPELINE):  # more operations than are sent one by one
+            _pipeline(nodes[0], [("SET", f"key{one}", "v") for one in range(start, start + PIPELINE)])
         nodes[0].ask("WAIT", "1", "0")
         nodes[2].ask("FAULT", "HEAL")
         began, worst = time.monotonic(), [0.0] * len(nodes)
@@ -89,18 +143,46 @@ def sync(size: int) -> None:
         print(f"{found} members after {time.monotonic() - began:.1f} s; longest wait by node: {waits} ms")
 
 
+def expiry(rate: int, seconds: float) -> None:
+    """Write ``rate`` keys a second to the nodes in turn. If expiry keeps up, keys and memory stay level."""
+    with tempfile.TemporaryDirectory() as folder, ThreeEventual(Path(folder)) as system:
+        nodes, written = _connect(system), 0
+        turns = cycle(nodes)
+        for _ in range(EXPIRY_REPORTS):
+            began, first, worst = time.monotonic(), written, 0.0
+            while (asked := time.monotonic()) - began < seconds / EXPIRY_REPORTS:
+                due = int((asked - began) * rate) - (written - first)  # more after a slow reply
+                keys = range(written, written + min(max(due, PIPELINE), BATCH))
+                node = next(turns)
+                _pipeline(node, [("SET", f"key{one}", "v", "PX", str(TTL_MS)) for one in keys])
+                written += len(keys)
+                worst = max(worst, time.monotonic() - asked)
+                time.sleep(max(began + (written - first) / rate - time.monotonic(), 0))
+            achieved = (written - first) / (time.monotonic() - began)
+            sizes = [node.ask("DBSIZE") for node in nodes]
+            used = [int(re.findall(r"used_memory:(\d+)", str(node.ask("INFO", "memory")))[0]) >> 10 for node in nodes]
+            print(f"{achieved:6.0f} writes/s, longest wait {worst * 1000:3.0f} ms, keys {sizes}, used KiB {used}")
+
+
 def main() -> None:
     """Run one measurement."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("what", choices=("memory", "sync"))
+    parser.add_argument("what", choices=("memory", "steps", "sync", "expiry"))
     parser.add_argument("--every", type=float, default=2.0, help="simulated seconds between rounds of writes")
     parser.add_argument("--members", type=int, default=1_000_000, help="size of the set")
+    parser.add_argument("--restarts", action="store_true", help="restart a member every ten simulated minutes")
+    parser.add_argument("--rate", type=int, default=10_000, help="writes a second, for expiry")
+    parser.add_argument("--seconds", type=float, default=60.0, help="duration of expiry")
     options = parser.parse_args()
     if options.what == "sync":
         sync(options.members)
+    elif options.what == "steps":
+        steps(options.members)
+    elif options.what == "expiry":
+        expiry(options.rate, options.seconds)
     else:
-        memory(options.every, down=False)
-        memory(options.every, down=True)
+        for down in (False, True):
+            memory(options.every, down=down, restarts=options.restarts)
 
 
 if __name__ == "__main__":

@@ -123,7 +123,7 @@ def test_a_sync_finishes_although_it_takes_longer_than_the_feed_lasts(monkeypatc
     for one in range(40):
         sender.run("SET", one, 0)
     world.heal("n1", "n2")
-    step_until(world, lambda: world.members["n2"].content())
+    step_until(world, world.members["n2"].content)
     skipped = sender.exchange.counters.skipped
     monkeypatch.setattr(feed, "KEPT_BYTES", 100 * feed.TOLD_BYTES)
     for turn in range(100):
