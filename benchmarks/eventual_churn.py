@@ -2,6 +2,7 @@
 
 ``memory`` runs three members for an hour of simulated time, with six new keys every ``--every`` seconds and counts the
 interpreter's allocated blocks. The feed and the budget for absent members are scaled down with the write rate.
+Blocks grow until each of the 16,384 hash slots has been used once, which takes about 50,000 keys.
 ``steps`` measures the CPU time of each step of the full sync of one large set, in one process. ``sync`` measures the
 waits of clients of real processes during that sync. ``expiry`` writes keys with a short TTL to real processes.
 """

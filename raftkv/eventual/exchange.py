@@ -52,6 +52,8 @@ BEAT_S: Final = 0.2
 """Between two messages while there is nothing new: others forget what is over when all have passed that moment."""
 APPLIED_A_STEP: Final = 200
 """Keys or elements that received operations may touch before clients are served again. Plain strings do not count."""
+CREDIT_MAX: Final = 800
+"""The most that local writes add to that budget. Without it, busy clients would starve replication."""
 
 
 class Exchange:
@@ -76,7 +78,8 @@ class Exchange:
         """Messages that wait for the end of a merge. None is confirmed, so the senders' windows bound them."""
         store.staged.clear()  # transfers that a crash interrupted
         self._applied = 0
-        """The cost of the operations received since the last step."""
+        """The cost of the operations received since the last step, less the credit for local writes."""
+        self._credit = 0
         self._written: int | None = None
         """Local operations since the last step of expiry, if that left keys that are due."""
 
@@ -85,6 +88,7 @@ class Exchange:
         """Commands of this node did these."""
         if self._merge is not None:
             self._merge.note(told)
+        self._credit += 2 * len(self.peers) * len(told)  # each may write as much, and most operations arrive twice
         if self._written is not None:
             self._written += len(told)
         self.feed.add(told)
@@ -338,7 +342,7 @@ class Exchange:
     # ------------------------------------------------------------ what goes
     def step(self, now: float) -> None:
         """Tell every member what it lacks; after each write, and now and then."""
-        self._applied = 0
+        self._applied, self._credit = -min(self._credit, CREDIT_MAX), 0
         if self._merge is not None or self._inbox:
             self._work_off(now)
             self.on_received()

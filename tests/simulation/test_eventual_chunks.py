@@ -9,6 +9,7 @@ import pytest
 from chaos.sim.eventual import EventualWorld, Node
 from raftkv.eventual import feed
 from raftkv.eventual.contents import Content
+from raftkv.eventual.exchange import APPLIED_A_STEP
 from raftkv.eventual.messages import decode_message
 from raftkv.eventual.retention import EXPIRED_A_STEP
 from raftkv.eventual.saved import replay
@@ -215,3 +216,15 @@ def test_a_transfer_continues_after_the_link_refused_a_chunk(monkeypatch):
     send = world.send
     monkeypatch.setattr(world, "send", lambda a, b, data: (a != "n1" or next(turns) % 4 > 0) and send(a, b, data))
     step_until(world, lambda: len(elements(world.members["n2"])) == SIZE)
+
+
+def test_replication_keeps_up_when_every_member_writes_more_than_the_budget_of_a_step():
+    world = EventualWorld(1, nodes=2)
+    world.settle(0.1)
+    batch = 2 * APPLIED_A_STEP
+    for _ in range(10):
+        for name, member in world.members.items():
+            for _ in range(batch):
+                member.run("INCR", name)
+        world.step()
+    assert int(world.members["n2"].run("GET", "n1")) >= 8 * batch
