@@ -162,7 +162,13 @@ def expiry(rate: int, seconds: float) -> None:
             achieved = (written - first) / (time.monotonic() - began)
             sizes = [node.ask("DBSIZE") for node in nodes]
             used = [int(re.findall(r"used_memory:(\d+)", str(node.ask("INFO", "memory")))[0]) >> 10 for node in nodes]
-            print(f"{achieved:6.0f} writes/s, longest wait {worst * 1000:3.0f} ms, keys {sizes}, used KiB {used}")
+            lag = max(
+                int(one) for node in nodes for one in re.findall(r"behind_ms\D+(\d+)", str(node.ask("CRDT.STATUS")))
+            )
+            print(
+                f"{achieved:6.0f} writes/s, longest wait {worst * 1000:3.0f} ms, replication lag {lag:4} ms, "
+                f"keys {sizes}, used KiB {used}"
+            )
 
 
 def main() -> None:

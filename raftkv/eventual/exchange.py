@@ -53,7 +53,7 @@ BEAT_S: Final = 0.2
 APPLIED_A_STEP: Final = 200
 """Keys or elements that received operations may touch before clients are served again. Plain strings do not count."""
 CREDIT_MAX: Final = 800
-"""The most that local writes add to that budget. Without it, busy clients would starve replication."""
+"""The most that local writes add to a step for the work that other members cause, or busy clients would starve it."""
 
 
 class Exchange:
@@ -559,7 +559,10 @@ class Exchange:
         if self._merge is not None:
             return False
         # While behind, also remove one key for each local write since the last step, or writes could outrun expiry.
-        removed, more = self.retention.expire(self.peers, now, self._written or 0)
+        # Each other member may write as much, and its keys are looked at twice before they are gone.
+        written = self._written or 0
+        extra = written + min(2 * len(self.peers) * written, CREDIT_MAX)
+        removed, more = self.retention.expire(self.peers, now, extra)
         if removed:
             self.publish(removed)
         unfinished = self.retention.collect(self.peers, self.feed.head, self.publish)

@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 
 from chaos.sim.eventual import EventualWorld, Node
-from raftkv.eventual import feed
+from raftkv.eventual import feed, retention
 from raftkv.eventual.contents import Content
 from raftkv.eventual.exchange import APPLIED_A_STEP
 from raftkv.eventual.messages import decode_message
@@ -208,7 +208,7 @@ def test_received_operations_do_not_enlarge_a_step_of_expiry():
     node.run("SET", "local", "v")
     head = node.exchange.feed.head
     node.exchange.forget(world.now)
-    assert node.exchange.feed.head - head == EXPIRED_A_STEP + 1
+    assert node.exchange.feed.head - head == EXPIRED_A_STEP + 3
 
 
 def test_a_transfer_continues_after_the_link_refused_a_chunk(monkeypatch):
@@ -228,3 +228,17 @@ def test_replication_keeps_up_when_every_member_writes_more_than_the_budget_of_a
                 member.run("INCR", name)
         world.step()
     assert int(world.members["n2"].run("GET", "n1")) >= 8 * batch
+
+
+def test_expiry_keeps_up_when_every_member_writes_between_two_steps(monkeypatch):
+    monkeypatch.setattr(retention, "EXPIRED_A_STEP", 5)
+    world, batch = EventualWorld(1), 20
+    world.settle(0.1)
+    for member in world.members.values():  # one step in each turn, as on a node whose clients never pause
+        monkeypatch.setattr(member.exchange, "forget", lambda now, step=member.exchange.forget: step(now) and False)
+    for turn in range(40):
+        for name, member in world.members.items():
+            for one in range(batch):
+                member.run("SET", f"{name}:{turn}:{one}", "v", "PX", 10)
+        world.step()
+    assert world.members["n1"].run("DBSIZE") <= 8 * 3 * batch
