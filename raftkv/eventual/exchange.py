@@ -50,7 +50,7 @@ STUCK_S: Final = 1.0
 """When nothing arrives there for so long, a message that does not leave is an error; else there is only much to do."""
 BEAT_S: Final = 0.2
 """Between two messages while there is nothing new: others forget what is over when all have passed that moment."""
-APPLIED_A_STEP: Final = 200
+APPLIED_A_STEP: Final = 50
 """Keys or elements that received operations may touch before clients are served again. Plain strings do not count."""
 CREDIT_MAX: Final = 800
 """The most that local writes add to a step for the work that other members cause, or busy clients would starve it."""

@@ -23,7 +23,7 @@ from raftkv.eventual.shards import shard_of
 from raftkv.eventual.stamps import COUNT_BITS, ms_of
 from raftkv.eventual.store import Store
 
-EXPIRED_A_STEP: Final = 200
+EXPIRED_A_STEP: Final = 50
 """Expired keys that are looked at before clients are served again."""
 TOMBSTONE_BYTES: Final = 700
 GENERATION_BYTES: Final = 120
