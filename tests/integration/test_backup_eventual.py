@@ -29,9 +29,16 @@ def readiness(cluster, place, path="/ready/eventual"):
 
 def content(client):
     return (
-        client.get("n"), client.get("text"), client.lrange("list", 0, -1), set(client.smembers("set")), client.hgetall("hash"),
-        client.zscore("zset", "m"), client.pexpiretime("text"), client.pexpiretime("hash"), client.dbsize(),
-    )  # fmt: skip
+        client.get("n"),
+        client.get("text"),
+        client.lrange("list", 0, -1),
+        set(client.smembers("set")),
+        client.hgetall("hash"),
+        client.zscore("zset", "m"),
+        client.pexpiretime("text"),
+        client.pexpiretime("hash"),
+        client.dbsize(),
+    )
 
 
 def test_a_backup_has_every_members_writes_and_becomes_a_cluster(make_cluster, tmp_path):
