@@ -12,7 +12,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from shlex import quote
 from typing import Final
@@ -305,4 +305,5 @@ def how_it_ended(code: int) -> str:
 
 def say(text: str) -> None:
     """One line for the user, also through a pipe at once."""
-    print(text, flush=True)
+    with suppress(OSError):  # the terminal or pipe is closed, and the nodes must still be stopped
+        print(text, flush=True)

@@ -167,3 +167,15 @@ def test_nodes_that_cannot_start_are_reported_with_their_words(start: Start):
     assert failed.process.wait(30) == 1
     assert failed.said("n1", "ended: exit code 2")
     assert failed.said("n1 could not start")
+
+
+def test_nodes_are_stopped_although_the_output_is_closed(tmp_path):
+    port = free_fixed_layout(1, tmp_path)
+    (member,) = fixed_layout(1, port, tmp_path)
+    words = [sys.executable, "-m", "raftkv", "dev", "--nodes", "1", "--port", str(port), "--data", str(tmp_path)]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as dev:
+        assert any(line.startswith("ready") for line in dev.stdout)
+        pid = int(member.pid_file.read_text())
+        dev.stdout.close()
+        dev.terminate()
+    assert gone(pid)
