@@ -55,6 +55,9 @@ def _settle(world: EventualWorld) -> None:
     first, *others = world.members.values()
     for _ in range(_SETTLE_STEPS_MAX):
         world.step(_SETTLE_STEP_S)
+        for member in world.members.values():
+            while member.exchange.more_in_s(world.now) == 0:  # as a node does; `seen` runs ahead of a merge
+                member.exchange.step(world.now)
         if all(one.store.seen == first.store.seen for one in others):
             return
     raise CheckError("members do not receive all operations")

@@ -144,7 +144,7 @@ class Exchange:
         peer = self.peers.get(name)
         if peer is None or not peer.up:
             return
-        if self._merge is not None or self._inbox:
+        if self._applying:
             self._inbox.append((name, peer, message))
         else:
             self._handle(name, peer, message, now)
@@ -320,6 +320,11 @@ class Exchange:
         """
         peer.known, peer.not_before, peer.heard = None, now + BEAT_S, AWAITS_HELLO
 
+    @property
+    def _applying(self) -> bool:
+        """Whether a merge or received messages wait for further steps."""
+        return self._merge is not None or bool(self._inbox)
+
     def pending(self, peer: Peer) -> int:
         """Operations that wait for a member."""
         return self.feed.head - max(peer.at, self.feed.first)
@@ -343,7 +348,7 @@ class Exchange:
     def step(self, now: float) -> None:
         """Tell every member what it lacks; after each write, and now and then."""
         self._applied, self._credit = -min(self._credit, CREDIT_MAX), 0
-        if self._merge is not None or self._inbox:
+        if self._applying:
             self._work_off(now)
             self.on_received()
         if self._merge is not None:
@@ -384,7 +389,7 @@ class Exchange:
 
     def more_in_s(self, now: float) -> float | None:
         """When there is more to be told, in seconds; None when nothing waits but for others."""
-        if self._merge is not None or self._inbox:
+        if self._applying:
             return 0.0
         waits = [
             max(peer.not_before - now, 0.0)
