@@ -39,9 +39,10 @@ def forgets_growth(restore, memory, *args):
     memory._runner.growth.grown = 0
 
 
-def by_local_use(_by_slot, context):
-    ledger = context.db.ledger
-    return ((0, key) for key in sorted(context.db.keys(), key=lambda key: ledger.row(key)[1] % 7 if ledger else 0))
+def by_local_use(_by_slot, databases, _rng):
+    database = databases[0]
+    ledger = database.ledger
+    return ((0, key) for key in sorted(database.keys(), key=lambda key: ledger.row(key)[1] % 7 if ledger else 0))
 
 
 def any_key(evict, memory, context, wanted):
