@@ -19,6 +19,7 @@ import pytest
 from chaos.cluster import Cluster, wait_until
 from chaos.load import Load
 from chaos.power import Power, build
+from raftkv.versions import LATEST
 from tests.forks import FORKS
 from tests.integration.releases import Releases
 from tests.ports import free_layout
@@ -60,6 +61,8 @@ def make_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cal
             cluster.start_all()
         if start and wait:
             cluster.wait_ready()
+            if nodes > 1 and not any("version" in name for name in settings):
+                wait_for_version(cluster)
         return cluster
 
     try:
@@ -69,6 +72,15 @@ def make_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cal
             end(cluster)
     for cluster in made:
         assert_no_internal_errors(cluster)
+
+
+def wait_for_version(cluster: Cluster) -> None:
+    """A new cluster raises its version only while all members are up, so a test must not kill one before that."""
+
+    def raised() -> bool:
+        return all((cluster.status(place) or {}).get("cluster_version") == str(LATEST) for place in cluster.running)
+
+    wait_until(raised, "the cluster version is raised")
 
 
 def assert_no_internal_errors(cluster: Cluster) -> None:
