@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import time
 from typing import Self
 
 from tests.differential.resp import Connection, Seen
@@ -16,6 +17,9 @@ def resp(*words: bytes | str | int) -> bytes:
     """One command."""
     encoded = [word if isinstance(word, bytes) else str(word).encode() for word in words]
     return b"*%d\r\n" % len(encoded) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in encoded)
+
+
+CLOSE_WITHIN_S = 120
 
 
 class Wire(Connection):
@@ -46,9 +50,11 @@ class Wire(Connection):
     def rest(self) -> bytes:
         """Everything until the server closes; a reset counts as the end."""
         found = []
+        deadline = time.monotonic() + CLOSE_WITHIN_S  # pings to a replica would reset the socket's timeout for ever
         try:
             while data := self._file.read1(1 << 16):
                 found.append(data)
+                assert time.monotonic() < deadline, "the server does not close the connection"
         except ConnectionResetError:
             pass
         return b"".join(found)

@@ -78,8 +78,10 @@ class Follower:
         pinged = self._monotonic()
         pause_s = PAUSE_S
         with suppress(ConnectionError):
-            while not self.client.closing:
+            while True:
                 await asyncio.sleep(pause_s)
+                if self.client.closing:
+                    return
                 began = self._monotonic()
                 data = self._batch(began + WORK_S)
                 pause_s = (self._monotonic() - began) / SHARE_MAX if self._left else PAUSE_S
