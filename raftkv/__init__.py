@@ -1,6 +1,6 @@
 """raftkv: a replicated key-value store that speaks the Redis protocol.
 
-The folders are layers and imports point down; ``docs/architecture/tour.md`` walks through them.
+The subpackages are layers, and each imports only from lower layers. See ``docs/architecture/tour.md``.
 """
 
 __version__ = "0.1.0"

@@ -1,4 +1,4 @@
-"""``python -m raftkv`` is ``raftkv``."""
+"""Entry point for ``python -m raftkv``, equivalent to the ``raftkv`` command."""
 
 from __future__ import annotations
 

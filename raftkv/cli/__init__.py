@@ -1,1 +1,1 @@
-"""The command line, ``raftkv``: :mod:`raftkv.cli.app` declares the commands, the other modules carry them out."""
+"""The ``raftkv`` command line. :mod:`raftkv.cli.app` registers the commands, and the other modules implement them."""

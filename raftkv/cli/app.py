@@ -1,4 +1,4 @@
-"""The commands of ``raftkv`` and their options; what each does is in the module that it calls."""
+"""Registers the ``raftkv`` subcommands and their options. The implementations are in separate modules."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ if TYPE_CHECKING:
 RUN: Final = "Run nodes"
 USE: Final = "Use and manage a cluster"
 KEEP: Final = "Back up and restore"
-RESCUE: Final = "Look into and rescue the files of a node"
-PROVE: Final = "Search for faults"
+RESCUE: Final = "Inspect and repair a node's files"
+PROVE: Final = "Test for bugs"
 """Titles under which ``raftkv --help`` lists the commands."""
 
 app = typer.Typer(
@@ -79,13 +79,13 @@ def _root(
 def _server(**given: Any) -> None:
     """Run one node until SIGTERM or Ctrl-C.
 
-    Every setting can stand in a TOML file (--config), in the environment (RAFTKV_...) and here; flags win.
+    Every setting can come from a TOML file (--config), the environment (RAFTKV_...) or a flag; flags take precedence.
     """
     raise typer.Exit(serve(given))
 
 
 def _flag(setting: Setting) -> inspect.Parameter:
-    """The option of one setting. Values stay text: the table checks them and names flag and allowed values."""
+    """Build the option for one setting. Values stay strings: the settings table validates them and reports errors."""
     switch = isinstance(setting.kind, YesNo)
     name = f"{setting.flag}/--no-{setting.flag[2:]}" if switch else setting.flag
     option = typer.Option(
@@ -98,7 +98,7 @@ def _flag(setting: Setting) -> inspect.Parameter:
 
 
 def _declare_server() -> None:
-    """Give ``_server`` one option for each row of the settings table, then register it."""
+    """Add one option per setting to the signature of ``_server``, then register the command."""
     config = inspect.Parameter(
         "config", inspect.Parameter.KEYWORD_ONLY, default=None,
         annotation=Annotated[
@@ -131,21 +131,21 @@ def _dev(
     ] = 7379,
     api_port: Annotated[
         int | None,
-        typer.Option("--api-port", help="The same for data over HTTP; 0: off. Default: PORT+2000, where that is free."),
+        typer.Option("--api-port", help="First port of the HTTP data API; 0: off. Default: PORT+2000, if free."),
     ] = None,
     data: Annotated[Path, typer.Option("--data", help="Directory; node i keeps its files in DATA/node<i>.")] = Path(
         "data"
     ),
     config: Annotated[Path | None, typer.Option("--config", help="TOML file with settings for every node.")] = None,
-    restart: Annotated[bool, typer.Option("--restart", help="Start nodes again that end by themselves.")] = False,
+    restart: Annotated[bool, typer.Option("--restart", help="Restart nodes that exit unexpectedly.")] = False,
     eventual: Annotated[
-        str, typer.Option("--eventual", metavar="1,2", help="Databases that every node may write to, cut off or not.")
+        str, typer.Option("--eventual", metavar="1,2", help="Eventual databases: writable on any node, even if partitioned.")
     ] = "",
     faults: Annotated[
         bool, typer.Option("--faults", help="Allow FAULT CUT and FAULT HEAL, to try partitions.")
     ] = False,
     with_tls: Annotated[
-        bool, typer.Option("--tls", help="TLS on all ports, with an authority of its own that is kept in DATA/tls.")
+        bool, typer.Option("--tls", help="TLS on all ports, with a generated CA that is kept in DATA/tls.")
     ] = False,
 ) -> None:
     """Run a cluster on this machine, one process for each node; Ctrl-C stops it and keeps the data.
@@ -158,7 +158,7 @@ def _dev(
     flags = ({"eventual": eventual} if eventual else {}) | ({"faults": "yes"} if faults else {})
     if with_tls:
         context.with_resource(tls.own_authority(data / "tls"))
-    settings = load(config, os.environ, flags)  # a wrong value is told once, before anything starts
+    settings = load(config, os.environ, flags)  # report an invalid setting once, before any node starts
     reach = dev.Reach.of(settings, tls.arguments())
     cluster = dev.Cluster(
         members,
@@ -206,7 +206,7 @@ def _cli(
         typer.Option("--format", help="Default: pretty (as redis-cli) on a terminal, raw in a pipe."),
     ] = None,
     file: Annotated[
-        str | None, typer.Option("--file", "-f", help="File of commands, one a line; - is standard input.")
+        str | None, typer.Option("--file", "-f", help="File of commands, one per line; - is standard input.")
     ] = None,
     pipe: Annotated[
         bool, typer.Option("--pipe", help="Mass insertion: send standard input (RESP or lines), count the replies.")
@@ -222,9 +222,9 @@ def _cli(
         bool, typer.Option("--no-color", help="No colours; the variable NO_COLOR does the same.")
     ] = False,
 ) -> None:
-    """Send one command, those of a file, or those of standard input; on a terminal without any of them, open a prompt.
+    """Run commands from the arguments, a file or standard input, or open an interactive prompt on a terminal.
 
-    The prompt has completion and hints. Options stand before the command. Exit code 1 when a reply is an error.
+    The prompt has completion and hints. Options go before the command. Exit code 1 if a reply is an error.
     """
     from raftkv.cli.shell import Options, Shell, run_prompt
 
@@ -259,7 +259,7 @@ def _cli(
 
 
 def _lines(source: Any) -> TextIOWrapper:
-    """Of a file of commands, whatever the locale is."""
+    """Wrap a binary command file as text. The encoding comes from the byte order mark, never from the locale."""
     peeking = source if isinstance(source, BufferedReader) else BufferedReader(source)
     encoding = encoding_of(peeking.peek(MARK_BYTES))
     return TextIOWrapper(peeking, encoding=encoding, errors="surrogateescape")
@@ -297,16 +297,16 @@ def _bench(
         float, typer.Option("--seconds", help="Stop sending after this time; 0: after --requests.")
     ] = 0.0,
     size: Annotated[int, typer.Option("--size", "-d", help="Bytes of a value.")] = 64,
-    keyspace: Annotated[int, typer.Option("--keyspace", "-r", help="Different keys.")] = 100_000,
+    keyspace: Annotated[int, typer.Option("--keyspace", "-r", help="Number of distinct keys.")] = 100_000,
     processes: Annotated[int, typer.Option("--processes", help="Processes that share the clients.")] = 1,
     seed: Annotated[int, typer.Option("--seed", help="Seed of the random choice of keys.")] = 1,
     as_json: Annotated[bool, typer.Option("--json", help="One line of JSON for each workload.")] = False,
 ) -> None:
     """Put load on a cluster, and report throughput, latency percentiles and errors of each workload.
 
-    Only successful commands count. The run writes keys of its own, also those it only reads, and removes them.
-    The leader's port is the fastest.
-    The load generator is written in Python, and reports how busy it was itself; benchmarks/loadgen is one in C.
+    Only successful commands count. The run creates its own keys, also for read workloads, and deletes them afterwards.
+    Connecting to the leader is fastest. The load generator is written in Python and reports its own CPU use;
+    benchmarks/loadgen is a generator in C.
     """
     from raftkv.cli import bench, probe
 
@@ -325,7 +325,7 @@ def _bench(
     raise typer.Exit(code)
 
 
-# ------------------------------------------- what has modules of its own for its options
+# ------------------------------------------- commands that declare their options in their own modules
 app.command("ctl", context_settings={"allow_interspersed_args": False}, epilog=EPILOG, rich_help_panel=USE)(
     connects(ctl)
 )

@@ -1,4 +1,4 @@
-"""``raftkv archive``: what an archive can be gone back to, whether all of it verifies, and making it smaller."""
+"""``raftkv archive``: list the restorable points of a log archive, verify the archive, or prune it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftkv.errors import RaftKVError
 EXIT_DAMAGED: Final = 1
 EXIT_CANNOT: Final = 2
 
-app = typer.Typer(help="Look at an archive, verify it, prune it; its node may be running.", no_args_is_help=True)
+app = typer.Typer(help="List, verify or prune a log archive; its node may be running.", no_args_is_help=True)
 Directory = Annotated[Path, typer.Argument(metavar="DIR", help="An archive (archive_dir).", show_default=False)]
 AsJson = Annotated[bool, typer.Option("--json", help="JSON instead of a table.")]
 
@@ -27,7 +27,10 @@ def _fail(error: RaftKVError) -> NoReturn:
 
 @app.command("ls")
 def _ls(directory: Directory, as_json: AsJson = False) -> None:
-    """The runs, which points each holds, and its bases. Any point within a run can be restored, none between two."""
+    """List the archive's runs (contiguous ranges of log entries) and their base snapshots.
+
+    Any point within a run can be restored; a point between two runs cannot.
+    """
     from raftkv.offline.archive import listing
     from raftkv.offline.backup import show_time
 
@@ -52,7 +55,7 @@ def _ls(directory: Directory, as_json: AsJson = False) -> None:
 
 @app.command("verify")
 def _verify(directory: Directory, as_json: AsJson = False) -> None:
-    """Read everything. Exit code 1 when a file is damaged or missing, or does not belong to its run."""
+    """Read and check every file. Exit code 1 if a file is damaged or missing, or does not belong to its run."""
     from raftkv.offline.archive import verified
 
     try:
@@ -83,7 +86,10 @@ def _prune(
     ],
     as_json: AsJson = False,
 ) -> None:
-    """Delete what no point from TIME or INDEX on needs. The newest base and what follows it always stay."""
+    """Delete the files not needed to restore TIME or INDEX or a later point.
+
+    The newest base snapshot and the entries after it are always kept.
+    """
     from raftkv.offline.archive import pruned
 
     try:

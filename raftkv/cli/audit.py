@@ -1,4 +1,4 @@
-"""``raftkv audit``: the audit trails of all members, as one."""
+"""``raftkv audit``: merge the audit logs of all members."""
 
 from __future__ import annotations
 
@@ -22,11 +22,13 @@ _COLUMNS: Final = {
 
 def audit(
     endpoint: Endpoint,
-    refusals: Annotated[bool, typer.Option("--refusals", help="Who was refused, in place of the changes.")] = False,
-    count: Annotated[int, typer.Option("--count", "-n", min=1, help="So many of the newest records.")] = 100,
+    refusals: Annotated[bool, typer.Option("--refusals", help="Show denied requests instead of changes.")] = False,
+    count: Annotated[int, typer.Option("--count", "-n", min=1, help="Number of records, newest only.")] = 100,
     as_json: Annotated[bool, typer.Option("--json", help="One line of JSON for each record.")] = False,
 ) -> None:
-    """Show who changed users, members and settings, at any member. Exit code 1 when one could not be asked."""
+    """Show who changed users, members and settings, across all members. Exit code 1 if a member could not be
+    queried.
+    """
     from raftkv.cli.tables import table
 
     book, missing = "REFUSALS" if refusals else "CHANGES", []
@@ -60,5 +62,5 @@ def _members(reply: list[Any]) -> dict[str, str]:
 
 
 def _harmless(text: str) -> str:
-    """Anybody may choose the name that fails to log in, and a terminal would obey what is in it."""
+    """Escape unprintable text. User names of failed logins are untrusted and may contain terminal escape sequences."""
     return text if text.isprintable() else ascii(text)

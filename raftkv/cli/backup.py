@@ -1,6 +1,4 @@
-"""``raftkv backup``: the state of a running node into one file, verified while it is written;
-and what such files hold.
-"""
+"""``raftkv backup``: back up a running node into one file, and inspect or verify backup files."""
 
 from __future__ import annotations
 
@@ -24,15 +22,15 @@ if TYPE_CHECKING:
     from raftkv.offline.backup import BackupInfo, Origin
 
 BEGIN_S: Final = 600.0
-"""Writing the snapshot may take that long."""
+"""Timeout for the node to write its snapshot."""
 READ_S: Final = 30.0
-"""A piece that takes longer, or a node that does not come back in this time, ends the attempt."""
+"""Timeout for reading one chunk, including reconnects. The backup fails when it expires."""
 RECONNECT_S: Final = 0.2
 SHOW_S: Final = 0.2
 EXIT_FAILED: Final = 1
 
 app = typer.Typer(
-    help="Back up a running cluster into one file, from any node; look at backups and verify them.\n\n"
+    help="Back up a running cluster into one file, from any node; inspect and verify backups.\n\n"
     "Eventual databases are included from cluster version 4 on. If they lack the writes of an unreachable member or a "
     "quarantined key, a warning says so and the exit code is still 0.",
     invoke_without_command=True,
@@ -66,10 +64,10 @@ def backup(
     no_eventual: Annotated[bool, typer.Option("--no-eventual", help="Leave eventual databases out.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Write a backup of all that was acknowledged before the command was given.
+    """Write a backup that contains every write acknowledged before this command started.
 
-    Nobody has to stop: the node writes a snapshot in a process of its own. What arrives is verified as it comes, down
-    to the last byte of its content; a FILE is there only if it is complete, synced and verified.
+    The cluster keeps serving, because the node writes the snapshot in a child process. The whole content is verified as
+    it arrives, and FILE appears only once it is complete, synced and verified.
     """
     if context.invoked_subcommand is not None:
         return
@@ -106,7 +104,7 @@ def backup(
 
 @app.command("info")
 def show(file: File, as_json: AsJson = False) -> None:
-    """What a backup says of itself. Its content is not read: see verify."""
+    """Show a backup's metadata without reading its content; use verify to check the content."""
     from raftkv.offline import backup as files
 
     _print(file, files.info, as_json=as_json, verdict="")
@@ -114,7 +112,7 @@ def show(file: File, as_json: AsJson = False) -> None:
 
 @app.command("verify")
 def verify(file: File, as_json: AsJson = False) -> None:
-    """Read all of a backup, decompression included. Exit code 1 when it is damaged."""
+    """Read and decompress a whole backup. Exit code 1 if it is damaged."""
     from raftkv.offline import backup as files
 
     _print(file, files.verify, as_json=as_json, verdict="\nverified: every checksum matches")
@@ -129,12 +127,12 @@ def _print(file: Path, look: Callable[[str], BackupInfo], *, as_json: bool, verd
 
 
 def fields(info: BackupInfo) -> dict[str, object]:
-    """For JSON."""
+    """Return a backup's metadata as a dict for JSON output."""
     return asdict(info.origin) | asdict(info.facts) | {"size_bytes": info.size_bytes}
 
 
 def told(info: BackupInfo) -> str:
-    """For people."""
+    """Format a backup's metadata as human-readable text."""
     from raftkv.offline.backup import show_time
 
     origin, facts, part = info.origin, info.facts, info.origin.eventual
@@ -147,7 +145,7 @@ def told(info: BackupInfo) -> str:
 
 
 def omissions(origin: Origin) -> str:
-    """A warning line for each thing that the backup's eventual databases may lack; empty if they are complete."""
+    """Return one warning line for each kind of data the backup's eventual databases may lack, or an empty string."""
     part, lines = origin.eventual, ""
     if part is not None and part.missing:
         lines += (
@@ -172,7 +170,7 @@ def _to_stdout(data: bytes) -> None:
 
 
 def _shown(read: Callable[[int, int], bytes], total: int) -> Callable[[int, int], bytes]:
-    """``read`` with a line on the terminal that is written over."""
+    """Wrap ``read`` so that it updates a progress line on the terminal."""
     began = time.monotonic()
     shown = 0.0
 
@@ -193,13 +191,13 @@ def _shown(read: Callable[[int, int], bytes], total: int) -> Callable[[int, int]
 
 
 class RemoteSnapshot:
-    """A node's snapshot, held there for reading.
+    """A snapshot that a node keeps open for chunked reading.
 
-    A connection that breaks is made anew; what was read is not read again.
+    After a connection failure, reading reconnects and resumes at the same offset.
     """
 
     def __init__(self, endpoint: Endpoint, *, stale: bool, eventual: bool = True) -> None:
-        """Raises ReplyError, OSError."""
+        """Ask the node to begin a backup. Raises ReplyError or OSError."""
         from raftkv.cli.connection import ReplyError, as_fields
         from raftkv.offline.backup import EventualPart, Origin
 
@@ -229,7 +227,10 @@ class RemoteSnapshot:
         self._connection: Connection | None = None
 
     def read(self, offset: int, length: int) -> bytes:
-        """Up to ``length`` bytes. Raises ReplyError (the node let it go), OSError when the node stays away."""
+        """Read up to ``length`` bytes at ``offset``.
+
+        Raises ReplyError if the node has released the snapshot, and OSError if the node stays unreachable.
+        """
         deadline = time.monotonic() + READ_S
         while True:
             try:
@@ -258,7 +259,7 @@ class RemoteSnapshot:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Let it go there; the node does so by itself if this cannot be said."""
+        """Release the snapshot on the node. If this request fails, the node releases the snapshot later by itself."""
         try:
             if self._connection is not None:
                 self._connection.call("RAFT.BACKUP", "END", self._id)

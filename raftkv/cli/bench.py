@@ -1,12 +1,12 @@
 """``raftkv bench``: a closed-loop load generator for users.
 
-Each client keeps one batch of ``pipeline`` commands in flight and sends the next when all its replies are there. The
-latency of every command is measured, from the write of its batch to its reply (redis-benchmark measures the first of
-a batch only).
+Each client keeps one batch of ``pipeline`` commands in flight and sends the next when all replies have arrived. Latency
+is measured for every command, from the write of its batch to its reply (redis-benchmark measures only the first command
+of a batch).
 
-It is Python, on uvloop: a process of it sends some 100,000 to 400,000 commands per second, less than a Redis on the
-same machine answers. The report therefore says how busy the generator was; near 100% it measured itself, and
-``--processes`` or fewer expectations help.
+The generator is Python on uvloop. One process sends about 100,000 to 400,000 commands per second, fewer than Redis can
+serve on the same machine. The report therefore includes the generator's CPU use: near 100% the generator is the
+bottleneck, and more ``--processes`` may help.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ from raftkv.tls.mistakes import explain, is_mistake
 
 RECONNECT_DELAY_S: Final = 0.1
 RECONNECTS_MAX: Final = 50
-"""In a row and without a reply, before a client gives up."""
+"""Consecutive connection attempts without a reply after which a client gives up."""
 BUSY: Final = 0.9
-"""Share of a core from which on the generator is likely to be the limit."""
+"""Fraction of a core above which the generator is probably the bottleneck."""
 PERCENTILES: Final = (50.0, 95.0, 99.0, 99.9)
 
 WATCH_S: Final = 0.05
@@ -53,23 +53,23 @@ PRELOAD_COMMANDS: Final = 1000
 PRELOAD_BYTES: Final = 1024 * 1024
 """A batch of the preload ends at either limit."""
 PRELOAD_S: Final = 10.0
-"""With ``--seconds``, the preload may take that long, or this long if that is more."""
+"""With ``--seconds``, the preload is limited to that duration or to this one, whichever is longer."""
 NOT_EXECUTED: Final = frozenset({"cannot connect", "MOVED", "NOAUTH", "NOPERM"})
 
 
 class Workload(NamedTuple):
-    """One command under load."""
+    """A benchmark workload: the command to send and the keys it uses."""
 
     words: Callable[[str, int, bytes], list[bytes | str | int]]
-    """Makes the command from a key, a random number and a value."""
+    """Builds the command from a key, a random number and a value."""
     family: str = "key"
     creates: bool = True
     reads: str = ""
-    """The workload that writes what this one reads."""
+    """Name of the workload that writes the keys this workload reads."""
     pops: bool = False
 
     def key(self, run: str, number: int) -> str:
-        """The run's random id keeps its keys apart from the user's."""
+        """Return the key for ``number``. The run's random id keeps benchmark keys apart from user keys."""
         index = number if self.family in {"key", "counter"} else number % CONTAINERS
         return f"{self.family}:bench-{run}:{index:012d}"
 
@@ -95,7 +95,7 @@ _SIGNALS: Final = mmap.mmap(-1, 1)
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What one process does for one workload."""
+    """Parameters for running one workload in one process."""
 
     endpoint: Endpoint
     workload: str
@@ -114,20 +114,20 @@ class Plan:
 
 @dataclass(slots=True)
 class Result:
-    """What came of it."""
+    """Measurements from running one workload."""
 
     latencies_us: array[int] = field(default_factory=lambda: array("I"))
-    """One for each command that succeeded."""
+    """Latency of each successful command."""
     sent: dict[int, int] = field(default_factory=dict)
     """The number of commands sent with each seed."""
     errors: Counter[str] = field(default_factory=Counter)
-    """Kind (code of the error reply, or ``connection lost``) to number of commands."""
+    """Failed commands, counted by error code or by a description such as ``connection lost``."""
     elapsed_s: float = 0.0
     cpu_s: float = 0.0
-    """Of the generator's processes."""
+    """CPU time used by the generator's processes."""
 
     def add(self, other: Result) -> None:
-        """Take in what another process did at the same time."""
+        """Merge the result of another process that ran concurrently."""
         self.latencies_us.extend(other.latencies_us)
         self.errors.update(other.errors)
         self.sent.update(other.sent)
@@ -142,7 +142,7 @@ def _numbers(seed: int, keyspace: int) -> Iterator[int]:
 
 
 class _Load:
-    """What the clients of a process share: how much is left to do, and the result."""
+    """State shared by the clients of one process: the remaining work and the result."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
@@ -155,7 +155,7 @@ class _Load:
         self.last_reply = time.perf_counter()
 
     def batch(self) -> tuple[bytes, int]:
-        """The next commands as bytes, and how many; none when the work is done."""
+        """Return the next batch of encoded commands and their count, which is 0 when the work is done."""
         count = min(self.plan.pipeline, self.left)
         if count <= 0 or _SIGNALS[0] or time.perf_counter() >= self.deadline:
             return b"", 0
@@ -178,12 +178,12 @@ class _Client(asyncio.Protocol):
         self.answered = False
         """Whether any reply came on this connection."""
         self.finished = False
-        """Whether it ended because the work was done."""
+        """Whether the connection was closed because the work was done."""
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done when the connection is; carries the error of a refused AUTH."""
+        """Resolves when the connection closes; fails with the error if AUTH was rejected."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's is one in all but its base class
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's transport does not subclass it
         if self._greeting:
             self._transport.write(self._greeting)
         else:
@@ -236,7 +236,7 @@ class _Client(asyncio.Protocol):
 
 
 async def _client(load: _Load, context: SSLContext | None) -> None:
-    """One client until the work is done: connects, and connects again when it was cut off."""
+    """Run one client until the work is done, reconnecting after a lost connection."""
     loop = asyncio.get_running_loop()
     greeting = (
         encode(["AUTH", *filter(None, [load.plan.endpoint.user]), load.plan.endpoint.password])
@@ -289,7 +289,7 @@ def run_plan(plan: Plan) -> Result:
 
 
 def split(plan: Plan, processes: int) -> list[Plan]:
-    """The plan for each process; nothing is lost when the numbers do not divide."""
+    """Split ``plan`` among processes, distributing any remainder of clients and requests."""
     return [
         replace(
             plan,
@@ -313,7 +313,7 @@ def run_workload(plan: Plan, processes: int) -> Result:
 
 
 def percentile_ms(ordered: Sequence[int], percent: float) -> float:
-    """Nearest-rank percentile of sorted microseconds, in ms; 0 for none."""
+    """Return the nearest-rank percentile of sorted microseconds, in milliseconds, or 0 if there are no samples."""
     if not ordered:
         return 0.0
     rank = max(1, -(-len(ordered) * percent // 100))
@@ -321,7 +321,7 @@ def percentile_ms(ordered: Sequence[int], percent: float) -> float:
 
 
 def summary(workload: str, result: Result, processes: int) -> dict[str, object]:
-    """The figures of one workload."""
+    """Return the report row for one workload."""
     ordered = sorted(result.latencies_us)
     elapsed = result.elapsed_s or 1e-9
     return {
@@ -336,7 +336,9 @@ def summary(workload: str, result: Result, processes: int) -> dict[str, object]:
 
 
 def report(rows: list[dict[str, object]], fast_path: str, *, as_json: bool) -> str:
-    """All workloads as a table, or as JSON lines. ``fast_path`` is the form that the server runs, if it has one."""
+    """Format the rows as a table or as JSON lines. ``fast_path`` names the server's fast path implementation,
+    if any.
+    """
     if as_json:
         return "\n".join(json.dumps(row | {"fast_path": fast_path}) for row in rows)
     columns = ["workload", "commands", "per_second", *(f"p{percent:g}_ms" for percent in PERCENTILES), "max_ms"]
@@ -356,7 +358,7 @@ def report(rows: list[dict[str, object]], fast_path: str, *, as_json: bool) -> s
 
 
 def check(plan: Plan, workloads: Sequence[str], processes: int) -> None:
-    """Raises ConfigError for numbers and names that make no sense."""
+    """Raise ConfigError for an unknown workload or an invalid option value."""
     for name in workloads or [""]:
         if name not in WORKLOADS:
             raise ConfigError(f"no workload {name!r}; known: {', '.join(WORKLOADS)}")
@@ -371,7 +373,7 @@ def check(plan: Plan, workloads: Sequence[str], processes: int) -> None:
 
 
 def _keys(plan: Plan, results: Sequence[tuple[str, Result]]) -> set[str]:
-    """The keys that may exist, drawn again from the seeds. This needs no SCAN through the user's data."""
+    """Return the keys that the run may have created. Replaying the seeds avoids a SCAN of the user's data."""
     keys: set[str] = set()
     for name, result in results:
         workload = WORKLOADS[name]
@@ -383,14 +385,14 @@ def _keys(plan: Plan, results: Sequence[tuple[str, Result]]) -> set[str]:
 
 
 def _needs_preload(name: str, earlier: Sequence[str]) -> bool:
-    """Whether a workload reads what the earlier ones have not written, or have already popped."""
+    """Return whether a workload reads keys that earlier workloads have not written, or have already popped."""
     workload = WORKLOADS[name]
     related = [WORKLOADS[one] for one in earlier if WORKLOADS[one].family == workload.family]
     return bool(workload.reads) and sum(one.creates - one.pops for one in related) <= 0
 
 
 def _numbers_read(plan: Plan, processes: int) -> Iterator[int]:
-    """The numbers that the workload will draw, the earliest first. Only a pop needs a number written again."""
+    """Yield the random numbers that the workload will draw, in order. Duplicates are kept only for pop workloads."""
     draws = (islice(_numbers(part.seed, part.keyspace), part.requests) for part in split(plan, processes))
     numbers = (number for row in zip_longest(*draws) for number in row if number is not None)
     if WORKLOADS[plan.workload].pops:
@@ -406,7 +408,10 @@ def _numbers_read(plan: Plan, processes: int) -> Iterator[int]:
 
 
 def _preload(plan: Plan, processes: int, written: set[str]) -> None:
-    """Write, unmeasured, what the workload will read, and add the keys to ``written``. Raises OSError, RaftKVError."""
+    """Write the keys that the workload will read, unmeasured, and add them to ``written``.
+
+    Raises OSError or RaftKVError.
+    """
     writer, value = WORKLOADS[WORKLOADS[plan.workload].reads], b"x" * plan.value_bytes
     numbers, size = _numbers_read(plan, processes), min(PRELOAD_COMMANDS, PRELOAD_BYTES // (len(value) + 1) + 1)
     deadline = time.monotonic() + max(plan.seconds, PRELOAD_S) if plan.seconds else float("inf")
@@ -424,7 +429,7 @@ def _preload(plan: Plan, processes: int, written: set[str]) -> None:
 
 
 def _remove(plan: Plan, keys: list[str]) -> None:
-    """Delete the keys, with retries during an election. A signal from now on gives up."""
+    """Delete the keys, retrying during an election. A further signal aborts the cleanup."""
     _SIGNALS[0] = 0
     timeout_s = plan.endpoint.timeout_s
     deadline = time.monotonic() + timeout_s
@@ -444,7 +449,7 @@ def _remove(plan: Plan, keys: list[str]) -> None:
 
 
 def run(plan: Plan, names: Sequence[str], processes: int, show: Callable[[list[dict[str, object]]], None]) -> int:
-    """Run the workloads, show their figures and remove their keys, also after a signal. Returns the exit code."""
+    """Run the workloads, show the results and delete the keys, even after a signal. Return the exit code."""
 
     def stop(number: int, _frame: object) -> None:
         _SIGNALS[0] = number

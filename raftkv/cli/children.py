@@ -17,9 +17,9 @@ RAFTKV: Final = (*PYTHON, "-m", "raftkv")
 
 
 def search_path(source: Path | None = None) -> dict[str, str]:
-    """The environment variable that gives a child this process's module search path.
+    """Return the environment variable that gives a child this process's module search path.
 
-    ``source`` is the tree of another raftkv version, which the child runs instead.
+    ``source`` is the source tree of another raftkv version for the child to run instead.
     """
     entries = [str(source), *sys.path] if source else sys.path
     return {"PYTHONPATH": os.pathsep.join(str(Path(entry).resolve()) for entry in entries)}

@@ -1,4 +1,4 @@
-"""``raftkv cluster``: the options of its commands; what they do is in :mod:`raftkv.cli.members`."""
+"""The ``raftkv cluster`` subcommands and their options, implemented in :mod:`raftkv.cli.members`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftkv.cli.members import Admin, Group
 
 app = typer.Typer(
-    help="Look at a cluster and change its members while it serves. Any node may be asked: the leader is found.",
+    help="Inspect a running cluster and change its members. Connect to any node: the leader is found automatically.",
     no_args_is_help=True,
 )
 
@@ -34,7 +34,7 @@ Wait = Annotated[
 ]
 WaitFor = Annotated[float, typer.Option("--wait-timeout", help="Seconds for which --wait waits.")]
 WAIT_S: Final = 600.0
-AsJson = Annotated[bool, typer.Option("--json", help="Answer with JSON.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class Link:
     as_json: AsJson = False
 
     def answer(self, group: Group, text: str, **more: object) -> None:
-        """``text`` for people, or the members and ``more`` as JSON."""
+        """Print ``text``, or with ``--json`` the membership merged with ``more``."""
         print(json.dumps(group.fields | more) if self.as_json else text)
 
 
@@ -54,7 +54,7 @@ def _fail(error: RaftKVError | OSError) -> NoReturn:
 
 
 def _command(name: str) -> Callable[[Callable[..., None]], None]:
-    """Declare a command: its own parameters, and after them the options of :class:`Link`."""
+    """Return a decorator that registers a subcommand with its own parameters plus the options of :class:`Output`."""
 
     def declare(run: Callable[..., None]) -> None:
         common = inspect.signature(Link, eval_str=True).parameters.values()
@@ -73,7 +73,7 @@ def _command(name: str) -> Callable[[Callable[..., None]], None]:
                     run(admin, link, **given)
                 finally:
                     admin.close()
-            except BrokenPipeError:  # whoever reads our output has enough: the root command knows what to do
+            except BrokenPipeError:  # stdout's reader has exited; the root command handles this
                 raise
             except (RaftKVError, OSError) as error:
                 _fail(error)
@@ -90,7 +90,7 @@ def _command(name: str) -> Callable[[Callable[..., None]], None]:
 def _status(endpoint: Endpoint, as_json: AsJson = False) -> None:
     """Show whether the cluster is healthy, degraded or unavailable, why, and the state of each member.
 
-    Exit code 1 when writes cannot succeed, or when the node cannot be asked.
+    Exit code 1 if writes cannot succeed or the node cannot be queried.
     """
     from raftkv.cli.health import UNAVAILABLE
     from raftkv.cli.members import health_text
@@ -114,7 +114,7 @@ def _add(
     learner: Annotated[bool, typer.Option("--learner", help="Do not let it vote until `raftkv cluster promote`.")] = False,
     wait: Wait = False, wait_timeout: WaitFor = WAIT_S,
 ) -> None:  # fmt: skip
-    """Add a new node, and say how to start it. It gets the data first, and votes once it has caught up."""
+    """Add a new node and print how to start it. It joins as a learner and becomes a voter once it has caught up."""
     if learner and wait:
         raise typer.BadParameter("a node with --learner does not become a voter by itself", param_hint="--wait")
     words = ["RAFT.ADD", node, address, *(["LEARNER"] if learner else [])]
@@ -134,7 +134,7 @@ def _replace(
 
 
 def _join(admin: Admin, link: Link, words: list[str], text: str, *, wait_s: float | None) -> None:
-    """Add, tell how to start the node, and wait for it if that is wanted."""
+    """Add the node, print how to start it, and wait until it is a voter unless ``wait_s`` is None."""
     from raftkv.cli.members import Progress, start_advice, start_words
 
     node, address = words[1], words[2]
@@ -160,14 +160,14 @@ def _to_stderr(text: str) -> None:
 
 @_command("promote")
 def _promote(admin: Admin, link: Link, node: NodeId) -> None:
-    """Make a learner a voter. While it has not caught up, this is tried again until --timeout."""
+    """Make a learner a voter. Retries until --timeout while the learner has not caught up."""
     group = admin.change(["RAFT.PROMOTE", node], lambda now: bool((now.get(node) or {}).get("voter")))
     link.answer(group, f"{node} is a voter now ({group.strength})")
 
 
 @_command("remove")
 def _remove(admin: Admin, link: Link, node: NodeId) -> None:
-    """Remove a member for good. If it leads, it hands over first."""
+    """Remove a member permanently. A leader transfers leadership first."""
     group = admin.change(["RAFT.REMOVE", node], lambda now: now.get(node) is None)
     link.answer(
         group,
@@ -184,10 +184,10 @@ def _alarms(
     node: Annotated[str | None, typer.Argument(metavar="NODE", help="The member whose alarm to clear.")] = None,
     kind: Annotated[str, typer.Argument(metavar="KIND", help="Kind of alarm to clear.")] = "NOSPACE",
 ) -> None:  # fmt: skip
-    """List the alarms, or clear one. An alarm names a member whose disk is full; while it stands, the
-    cluster refuses what takes space.
+    """List the alarms, or clear one. An alarm names a member whose disk is full.
 
-    A member clears its alarm by itself once it has room. Clear by hand only that of a member that is down for good.
+    While an alarm is active, the cluster rejects writes that need space. A member clears its own alarm once it has free
+    space again. Clear an alarm manually only for a member that is permanently down.
     """
     from raftkv.cli.members import alarms_text
 
@@ -203,9 +203,9 @@ def _alarms(
 
 @_command("transfer")
 def _transfer(
-    admin: Admin, link: Link, node: Annotated[str | None, typer.Argument(metavar="NODE", help="Who is to lead.", show_default=False)] = None
+    admin: Admin, link: Link, node: Annotated[str | None, typer.Argument(metavar="NODE", help="The new leader.", show_default=False)] = None
 ) -> None:  # fmt: skip
-    """Hand leadership to NODE or, without one, to the voter that has most of the log."""
+    """Transfer leadership to NODE or, by default, to the voter with the most up-to-date log."""
     words = ["RAFT.TRANSFER", *([node] if node else [])]
     group = admin.change(words, lambda now: not node or now.fields["leader_id"] == node)
     link.answer(group, f"{group.fields['leader_id'] or 'nobody yet'} leads")

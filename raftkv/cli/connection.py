@@ -1,4 +1,4 @@
-"""One blocking connection to a node, for the prompt and for whoever waits for a cluster."""
+"""A simple blocking RESP connection to one node, used by the shell and by administrative tools."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CONNECT_TIMEOUT_S: Final = 5.0
 
 
 class ReplyError(RaftKVError):
-    """The server answered with an error; ``str(error)`` is its text."""
+    """An error reply from the server; ``str(error)`` is its text."""
 
     def __init__(self, text: str) -> None:
         code, _, message = text.partition(" ")
@@ -25,9 +25,9 @@ class ReplyError(RaftKVError):
 
 
 class Connection:
-    """Send a command, read its reply. Raises OSError (refused, timed out, closed) and ProtocolError.
+    """A blocking request/reply connection. Methods raise OSError (refused, timed out, closed) and ProtocolError.
 
-    ``timeout_s`` bounds each wait for bytes; None waits as long as the server takes. TLS is as :mod:`raftkv.cli.tls` says.
+    ``timeout_s`` bounds each wait for data; None waits indefinitely. TLS is configured in :mod:`raftkv.cli.tls`.
     """
 
     def __init__(self, host: str, port: int, *, timeout_s: float | None = None) -> None:
@@ -54,7 +54,7 @@ class Connection:
 
     @property
     def stream(self) -> socket.socket:
-        """For whoever reads and writes by themselves from now on."""
+        """The underlying socket, for callers that take over reading and writing."""
         return self._socket
 
     def send(self, data: bytes) -> None:
@@ -62,37 +62,37 @@ class Connection:
         self._socket.sendall(data)
 
     def receive(self) -> bytes:
-        """The next bytes, unparsed."""
+        """Return the next bytes received, unparsed."""
         try:
             data = self._socket.recv(RECEIVE_SIZE)
-        except SSLError as error:  # that our certificate is refused comes in place of the first reply
+        except SSLError as error:  # a rejected client certificate is reported on the first read
             raise ConnectionError(explain(error)) from error
         if not data:
             raise ConnectionResetError("the server closed the connection")
         return data
 
     def read(self) -> Value:
-        """The next reply or push message; an error reply is a value here."""
+        """Return the next reply or push message. An error reply is returned, not raised."""
         while (found := self._parser.next_reply()) is None:
             self._parser.feed(self.receive())
         return found[0]
 
     def call(self, *argv: bytes | str | int) -> Value:
-        """The reply to one command; push messages that come before it are skipped."""
+        """Send one command and return its reply, skipping push messages that precede the reply."""
         self.send(encode(argv))
         while isinstance(reply := self.read(), Push):
             pass
         return reply
 
     def ask(self, *argv: bytes | str | int) -> Value:
-        """As :meth:`call`, but an error reply raises ReplyError."""
+        """Like :meth:`call`, but raise ReplyError for an error reply."""
         reply = self.call(*argv)
         if isinstance(reply, ErrorText):
             raise ReplyError(reply)
         return reply
 
     def greet(self, *, password: str = "", user: str = "", database: str = "0", resp3: bool = False) -> None:
-        """Authenticate, choose protocol and database as asked. Raises ReplyError when one is refused."""
+        """Send AUTH, HELLO and SELECT as needed. Raises ReplyError if the server rejects any of them."""
         if password:
             self.ask("AUTH", *([user] if user else []), password)
         if resp3:
@@ -102,9 +102,9 @@ class Connection:
 
 
 def as_fields(reply: Value) -> dict[str, str]:
-    """A reply of field and value (a map, or a flat array) with text on both sides.
+    """Convert a field/value reply (a map or a flat array) to a dict of strings.
 
-    Raises ReplyError when it is an error, ValueError when it has no such shape.
+    Raises ReplyError for an error reply, and ValueError for a reply of another shape.
     """
     if isinstance(reply, ErrorText):
         raise ReplyError(reply)

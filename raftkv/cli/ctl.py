@@ -1,4 +1,4 @@
-"""``raftkv ctl``: carries out one of :mod:`raftkv.cli.verbs`."""
+"""``raftkv ctl``: execute one of the bolt-ctl style verbs defined in :mod:`raftkv.cli.verbs`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftkv.errors import RaftKVError, UnknownOutcomeError
 
 EPILOG: Final = "\n\n".join(f"{', '.join(names.split())} {syntax}" for names, syntax in verbs.SYNTAX.items())
 _COMMANDS: Final = {"put": "SET", "whoami": "ACL WHOAMI", "metrics": "RAFT.METRICS"}
-"""Of the verbs that are one command under another name."""
+"""Verbs that are aliases of a single server command."""
 _OF_USERS: Final[dict[str, Callable[..., None]]] = {
     "useradd": users.add_user,
     "userdel": users.delete_user,
@@ -38,9 +38,9 @@ def ctl(
         OutputFormat | None, typer.Option("--format", help="Default: table for stats, cluster and users, else raw.")
     ] = None,
 ) -> None:
-    """Everyday verbs, as bolt-ctl has them: put, get, useradd, stats, cluster...
+    """Run an everyday operation with bolt-ctl syntax: put, get, useradd, stats, cluster...
 
-    Options stand before the verb. Exit code 1 when the node refuses or is not reached, 2 when the words are wrong.
+    Options go before the verb. Exit code 1 if the node returns an error or is unreachable, 2 for invalid arguments.
     """
     from raftkv.cli.render import render
 

@@ -1,7 +1,7 @@
-"""``raftkv dev``: a cluster on this machine, one process a node, watched until Ctrl-C.
+"""``raftkv dev``: run and supervise a local cluster, one process per node, until Ctrl-C.
 
-The watcher sleeps in ``select`` on a pipe that the signal module writes to, so that the end of a child or a Ctrl-C
-wakes it at once and none is missed between a test and the sleep.
+The supervisor sleeps in ``select`` on the signal wakeup pipe. A child's exit or a Ctrl-C therefore wakes it
+immediately, and no signal is lost between a check and the sleep.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from raftkv.config import Settings
 from raftkv.errors import ConfigError
 
 STOP_GRACE_S: Final = 10.0
-"""From SIGTERM to SIGKILL."""
+"""Grace period between SIGTERM and SIGKILL."""
 READY_POLL_S: Final = 0.1
 SLOW_START_S: Final = 20.0
-"""After that long without a leader the user is told what is waited for, once."""
+"""Time without a leader after which a one-time notice is printed."""
 OTHERS_GRACE_S: Final = 5.0
-"""How long ``ready`` waits for the nodes beside the leader."""
+"""How long to wait for the followers, once a leader serves, before printing ``ready``."""
 RESTART_DELAY_S: Final = 1.0
-"""``--restart`` waits that long, so that a node that cannot start does not spin."""
+"""Delay before ``--restart`` restarts a node, so that a node that cannot start does not spin."""
 
 
 @dataclass(slots=True)
@@ -40,9 +40,9 @@ class Running:
     member: Member
     process: subprocess.Popen[bytes]
     log_start: int
-    """Size of the log when the process started: its own lines come after."""
+    """Size of the log file when the process started; this process's output begins at that offset."""
     restart_at: float | None = None
-    """time.monotonic() of the next start; None while it runs, or when it stays down."""
+    """time.monotonic() of the scheduled restart; None if no restart is scheduled."""
     reported: bool = False
 
     @property
@@ -52,7 +52,7 @@ class Running:
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """What the commands that are suggested need for TLS."""
+    """The TLS flags and URL scheme to put in the example commands that ``raftkv dev`` prints."""
 
     cli: str = ""
     curl: str = ""
@@ -60,7 +60,7 @@ class Reach:
 
     @classmethod
     def of(cls, settings: Settings, client: Mapping[str, object]) -> Reach:
-        """``client``: the arguments of :mod:`raftkv.cli.tls`."""
+        """Derive the flags from the node settings and ``client``, the client arguments from :mod:`raftkv.cli.tls`."""
         trust = f" --cacert {quote(str(settings.tls_ca_cert_file))}" if settings.tls_ca_cert_file else ""
         cli = "" if settings.tls_clients == "no" else f" --tls{trust}"
         if settings.tls_auth_clients == "yes":
@@ -74,19 +74,19 @@ class Cluster:
 
     members: list[Member]
     extra: list[str] = field(default_factory=list)
-    """Further words for every ``raftkv server``."""
+    """Extra arguments for every ``raftkv server``."""
     restart: bool = False
     has_admin: bool = False
     reach: Reach = field(default_factory=Reach)
     api_ports: dict[int, int] = field(default_factory=dict)
-    """By the numbers of the members that serve data over HTTP."""
+    """HTTP data API port by member number, for the members that serve the API."""
     nodes: list[Running] = field(default_factory=list)
     stop_requests: int = 0
 
     def run(self) -> int:
-        """Start, watch, stop. 0 after a clean stop on request, 1 when the nodes ended by themselves.
+        """Start, supervise and stop the nodes. Return 0 after a requested, clean stop, and 1 otherwise.
 
-        Raises ConfigError before anything starts when a port is taken.
+        Raises ConfigError, before starting anything, if a port is in use.
         """
         self._refuse_taken_ports()
         with self._signals() as wake:
@@ -134,7 +134,7 @@ class Cluster:
 
     # ------------------------------------------------------------------ ready
     def _wait_ready(self, wake: int) -> bool:
-        """Until a leader serves; False when that cannot happen any more or a stop was asked for."""
+        """Wait until a leader serves. Return False if startup failed or a stop was requested."""
         began, told = time.monotonic(), False
         while not self.stop_requests:
             if failed := [node for node in self.nodes if not node.alive and node.process.returncode >= 0]:
@@ -159,7 +159,7 @@ class Cluster:
         return probe.role_if_ready(member.http_port, tls=self.reach.scheme == "https")
 
     def _wait_others(self, wake: int) -> None:
-        """A leader serves; give the others a moment, so that "ready" usually means all of them."""
+        """Wait briefly for the remaining nodes, so that "ready" usually means that every node serves."""
         deadline = time.monotonic() + OTHERS_GRACE_S
         waiting = list(self.members)
         while not self.stop_requests and time.monotonic() < deadline:
@@ -193,7 +193,7 @@ class Cluster:
 
     # ------------------------------------------------------------------ watch
     def _watch(self, wake: int) -> None:
-        """Until a stop is asked for, or no node is left and none will be restarted."""
+        """Supervise the nodes until a stop is requested, or until all have exited and none will be restarted."""
         while not self.stop_requests:
             self._report_ended()
             due = [node.restart_at for node in self.nodes if node.restart_at is not None]
@@ -222,7 +222,7 @@ class Cluster:
 
     # ------------------------------------------------------------------- stop
     def _stop(self, wake: int) -> bool:
-        """SIGTERM to each, wait, SIGKILL to what is left. True when all ended by themselves, with exit code 0."""
+        """Send SIGTERM to every node, then SIGKILL after the grace period. Return whether all nodes exited cleanly."""
         before = self.stop_requests
         running = [node for node in self.nodes if node.alive]
         if running:
@@ -242,7 +242,7 @@ class Cluster:
             node.process.wait()
         for node in self.nodes:
             node.member.pid_file.unlink(missing_ok=True)
-        # A process that was still importing when SIGTERM came dies of it: nothing had begun, nothing is wrong.
+        # SIGTERM kills a process that is still importing modules. That is harmless, because the node had not started.
         failed = [node for node in running if node.process.returncode not in (0, -signal.SIGTERM)]
         for node in failed:
             if not node.reported:
@@ -276,7 +276,7 @@ class Cluster:
 
     @staticmethod
     def _sleep(wake: int, timeout_s: float | None) -> None:
-        """Until a signal came or ``timeout_s`` passed."""
+        """Sleep until a signal arrives or ``timeout_s`` passes."""
         if select.select([wake], [], [], timeout_s)[0]:
             try:
                 os.read(wake, 4096)
@@ -285,11 +285,11 @@ class Cluster:
 
 
 def _ignore(_number: int, _frame: object) -> None:
-    """Only wakes the watcher: a signal without a handler of Python's own would not."""
+    """Do nothing. Python writes to the wakeup pipe only for signals that have a Python handler."""
 
 
 def _living_pid(member: Member) -> int | None:
-    """The pid of an earlier run, if that process still exists."""
+    """Return the pid from the member's pid file, if that process still exists."""
     try:
         pid = int(member.pid_file.read_text())
         os.kill(pid, 0)
@@ -299,11 +299,11 @@ def _living_pid(member: Member) -> int | None:
 
 
 def how_it_ended(code: int) -> str:
-    """A return code of :mod:`subprocess` in words."""
+    """Describe a :mod:`subprocess` return code in words."""
     return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
 
 
 def say(text: str) -> None:
-    """One line for the user, also through a pipe at once."""
+    """Print a line and flush, so that it appears immediately even through a pipe."""
     with suppress(OSError):  # the terminal or pipe is closed, and the nodes must still be stopped
         print(text, flush=True)

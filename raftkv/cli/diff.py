@@ -1,6 +1,4 @@
-"""``raftkv diff``: what changed between two points, each a backup, a snapshot, a stopped node,
-or a point of an archive.
-"""
+"""``raftkv diff``: compare two states, each a backup, a snapshot, a stopped node's data or a point in an archive."""
 
 from __future__ import annotations
 
@@ -29,13 +27,13 @@ def diff(
     keys_only: Annotated[bool, typer.Option("--keys-only", help="Leave out types, sizes and values.")] = False,
     match: Annotated[str, typer.Option("--match", metavar="PATTERN", help="Only keys that match, as KEYS does.")] = "*",
     as_json: Annotated[
-        bool, typer.Option("--json", help="One JSON object a line for each difference; the last line has the counts.")
+        bool, typer.Option("--json", help="One line of JSON per difference; the last line has the counts.")
     ] = False,
 ) -> None:
-    """Keys that were added (+), removed (-) or changed (~) from A to B, by database.
+    """List the keys that were added (+), removed (-) or changed (~) from A to B, by database.
 
-    Exit code 0 when the two are equal, 1 when they differ, 2 when one cannot be had. Both
-    states are loaded into memory.
+    Exit code 0 if the two are equal, 1 if they differ, 2 if either cannot be loaded. Both states are loaded into
+    memory.
     """
     from raftkv.offline.diff import Counts, differences
     from raftkv.offline.points import load_point
@@ -80,7 +78,7 @@ def _sums(counts: Counts) -> dict[str, dict[str, int]]:
 
 
 def line(found: Difference, *, keys_only: bool = False) -> str:
-    """``~ 0 key  string of 1 bytes "a" -> "b"``, always one line."""
+    """Format a difference as a single line, such as ``~ 0 key  string of 1 bytes "a" -> "b"``."""
     text = _line(found, keys_only=keys_only)
     return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)
 
@@ -121,7 +119,7 @@ def _when(side: Side) -> str:
 
 
 def summary(counts: Counts) -> str:
-    """A line for each database that holds anything, and their sum."""
+    """Return one line of counts per non-empty database, plus a total."""
     names = ("added", "removed", "changed", "equal")
     databases = sorted({number for name in names for number in getattr(counts, name)})
     lines = [

@@ -25,7 +25,10 @@ class ConnectError(ConnectionError):
 
 
 def _may_be_starting(error: Exception) -> bool:
-    """Before a container's node listens, its name may not resolve, and its published port accepts and then closes."""
+    """Return whether ``error`` may only mean that the node is still starting.
+
+    Before a container's node listens, its name may not resolve, and its published port accepts and then closes.
+    """
     if isinstance(error, ReplyError):
         return error.code == "LOADING"
     return isinstance(error, OSError) and not is_mistake(error.__cause__ or error)
@@ -48,7 +51,7 @@ class Endpoint:
         return join_address(self.host, self.port)
 
     def connect(self, reply_timeout_s: float | None = None, *, require_login: bool = True) -> Connection:
-        """An authenticated connection to a node that has answered. Raises ConnectError and AuthError.
+        """Return an authenticated connection to a responsive node. Raises ConnectError or AuthError.
 
         Without ``require_login`` a missing password is accepted, because the user may send AUTH later.
         """
@@ -62,11 +65,11 @@ class Endpoint:
             time.sleep(RETRY_S)
 
     def check(self) -> None:
-        """Fail early, before a client that would retry takes over. Raises as :meth:`connect` does."""
+        """Test the connection, to fail fast before handing over to a retrying client. Raises like :meth:`connect`."""
         self.connect().close()
 
     def missing_password(self) -> AuthError:
-        """The error for a NOAUTH reply."""
+        """Return the error to raise for a NOAUTH reply."""
         return AuthError(f"{self.address} requires a password (NOAUTH); use --pass or set RAFTKV_PASSWORD")
 
     def _open(self, reply_timeout_s: float | None, *, require_login: bool) -> Connection:

@@ -1,4 +1,4 @@
-"""``raftkv export``: its options; the work is done in :mod:`raftkv.cli.moving.exporter`."""
+"""The ``raftkv export`` command and its options, implemented in :mod:`raftkv.cli.moving.exporter`."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ def export(
             help="To a Redis: only this database, into its database M; may be given several times.",
         ),
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Answer with JSON.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Export the data of this moment to an RDB file or a running Redis. Keys of the same name are replaced."""
+    """Export a point-in-time copy of the data to an RDB file or a running Redis. Existing keys are replaced."""
     from raftkv.cli.moving import exporter
     from raftkv.cli.moving.remote import Remote
     from raftkv.offline.importing import parse_databases

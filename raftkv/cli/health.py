@@ -12,7 +12,7 @@ UNAVAILABLE: Final = "unavailable"
 SILENT_MS: Final = 1500
 """A member that has sent nothing for this long is unresponsive, although its link is open."""
 LAG_MAX: Final = 1000
-"""In log entries."""
+"""Replication lag, in log entries, above which a member is reported as lagging."""
 FAILED: Final = frozenset({"down", "unresponsive", "halted", "disconnected"})
 """The states in which a voter does not count towards the quorum."""
 
@@ -33,7 +33,10 @@ class Report:
 
     @property
     def leads(self) -> bool:
-        """Only a leader knows the lag. The role in RAFT.STATUS is always leader if database 0 is eventual."""
+        """Whether this node is the leader, inferred from the fact that only a leader reports lag.
+
+        The role in RAFT.STATUS cannot be used: it is always ``leader`` if database 0 is eventual.
+        """
         return any(member["lag"] >= 0 for member in self.membership["members"])
 
 
@@ -51,7 +54,7 @@ class Health:
 
 
 def best_view(reports: Sequence[Report]) -> Report:
-    """The report to trust: the current leader's, or else the most recent."""
+    """Return the most authoritative report: the current leader's, or else the most recent."""
     term = max(one.membership["term"] for one in [one for one in reports if one.confirmed] or reports)
     return max(
         (one for one in reports if one.membership["term"] == term),
@@ -65,7 +68,7 @@ def best_view(reports: Sequence[Report]) -> Report:
 
 
 def assess(reports: Sequence[Report]) -> Health:
-    """A cluster is unavailable if writes cannot succeed, and degraded if they can but a member has a problem."""
+    """Assess the cluster: unavailable if writes cannot succeed, degraded if they can but a member has a problem."""
     view, by_node = best_view(reports), {one.node: one for one in reports}
     confirmed = any(one.confirmed for one in reports)
     members, problems = [], []
@@ -87,7 +90,10 @@ def assess(reports: Sequence[Report]) -> Health:
 
 
 def _quorum_expected(members: list[Fields]) -> bool:
-    """A voter that has never been in contact may be starting. A node without voters may be joining."""
+    """Return whether a quorum is up or may soon be.
+
+    A voter that has never been in contact may be starting, and a node that knows no voters may be joining.
+    """
     voters = [one for one in members if one["voter"]]
     expected = sum(
         one["state"] not in FAILED or (one["state"] == "down" and one["last_contact_ms"] < 0) for one in voters
@@ -116,7 +122,7 @@ def _state(member: Fields, own: Report | None, view: Report, *, confirmed: bool)
 
 
 def _outage(view: Report, members: list[Fields], *, confirmed: bool) -> str:
-    """Why no write is committed and applied; empty if writes are."""
+    """Return the reason why writes cannot be committed and applied, or an empty string if they can."""
     voters = [one for one in members if one["voter"]]
     up, quorum = sum(one["state"] not in FAILED for one in voters), len(voters) // 2 + 1
     leader = view.membership["leader_id"]

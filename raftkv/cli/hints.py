@@ -26,14 +26,14 @@ LOCAL: Final = {
     "EXIT": "-- leave",
     "CLEAR": "-- clear the screen",
 }
-"""What the prompt answers itself."""
+"""Commands that the shell handles locally, with their hints."""
 
 _KEYWORD: Final = re.compile(r"(?<![\w-])[A-Z][A-Z0-9-]+(?![\w-])")
 
 
 @cache
 def load_table() -> list[Command]:
-    """Every declared command by name, after importing the modules that declare them."""
+    """Import the modules that declare commands, and return all commands sorted by name."""
     for package_name in ("raftkv.commands", "raftkv.server.commands"):
         package = importlib.import_module(package_name)
         for module in pkgutil.iter_modules(package.__path__, package_name + "."):
@@ -42,7 +42,7 @@ def load_table() -> list[Command]:
 
 
 def find(words: list[str]) -> tuple[Command, int] | None:
-    """The command or sub-command that ``words`` begin with, and how many words its name takes."""
+    """Return the command or subcommand that ``words`` starts with, and the number of words in its name."""
     load_table()
     command = registry.TABLE.get(words[0].upper().encode()) if words else None
     if command is None:
@@ -55,7 +55,7 @@ def find(words: list[str]) -> tuple[Command, int] | None:
 
 
 def split_syntax(syntax: str) -> list[str]:
-    """``"key value [NX | XX] [GET]"`` to ``["key", "value", "[NX | XX]", "[GET]"]``."""
+    """Split a syntax string: ``"key value [NX | XX] [GET]"`` becomes ``["key", "value", "[NX | XX]", "[GET]"]``."""
     parts: list[str] = []
     depth, current = 0, ""
     for char in syntax:
@@ -69,7 +69,7 @@ def split_syntax(syntax: str) -> list[str]:
 
 
 def remaining(command: Command, given: list[str]) -> str:
-    """What may still follow after the arguments ``given``: required ones in order, then the options not yet used."""
+    """Return the syntax that may follow the arguments ``given``: required arguments, then unused options."""
     parts = split_syntax(command.syntax)
     for word in given:
         keyword = word.upper()
@@ -82,7 +82,7 @@ def remaining(command: Command, given: list[str]) -> str:
 
 
 def words_of(text: str) -> list[str]:
-    """The words typed so far; an open quote counts as a word."""
+    """Split the text typed so far into words, tolerating an unclosed quote."""
     for closing in ("", '"', "'"):
         try:
             return [word.decode("utf-8", "replace") for word in split_line(text + closing)]
@@ -92,7 +92,7 @@ def words_of(text: str) -> list[str]:
 
 
 def hint_for(text: str) -> str:
-    """Arguments that may follow ``text``; empty while the command's name is not complete."""
+    """Return the arguments that may follow ``text``, or an empty string while the command name is incomplete."""
     if not text.strip():
         return ""
     words = words_of(text)
@@ -106,7 +106,7 @@ def hint_for(text: str) -> str:
 
 
 class CommandCompleter(Completer):
-    """Names, sub-commands and keywords of options, in the case that the user types."""
+    """Completes command names, subcommands and option keywords, matching the letter case that the user types."""
 
     def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterable[Completion]:  # noqa: ARG002 -- prompt_toolkit's signature
         text = document.text_before_cursor
@@ -134,7 +134,7 @@ class CommandCompleter(Completer):
 
 
 class HintProcessor(Processor):
-    """Shows what may follow, in grey, behind the cursor's line."""
+    """Shows the remaining arguments in grey after the input."""
 
     def apply_transformation(self, transformation_input: TransformationInput) -> Transformation:
         document = transformation_input.document
@@ -148,7 +148,7 @@ class HintProcessor(Processor):
 
 
 def describe(words: list[str]) -> str:
-    """The answer to ``help``: all groups, or one command."""
+    """Return the output of ``help``: all commands by group, or the description of one command."""
     if not words:
         groups: dict[str, list[str]] = {}
         for one in load_table():

@@ -1,4 +1,4 @@
-"""``raftkv import``: its options; the work is done in :mod:`raftkv.cli.importer` and :mod:`raftkv.cli.moving`."""
+"""The ``raftkv import`` command and its options, implemented in :mod:`raftkv.cli.importer` and its package."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def import_file(
     ],
     skip_unsupported: Annotated[
         bool,
-        typer.Option("--skip-unsupported", help="Leave out what raftkv does not have, and name it."),
+        typer.Option("--skip-unsupported", help="Skip and list data that raftkv does not support."),
     ] = False,
     database: Annotated[
         list[str] | None,
@@ -52,11 +52,12 @@ def import_file(
     ] = None,
     follow: Follow = False,
     redis_password: RedisPassword = "",
-    as_json: Annotated[bool, typer.Option("--json", help="Answer with JSON.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Import from Redis up to 8.8 or Valkey up to 9.1: a running one, RDB files, append-only files. Keys of the same name are replaced.
+    """Import from Redis up to 8.8 or Valkey up to 9.1: a running server, RDB files or append-only files.
 
-    The file is checked to its end before anything is sent. Exit code 1 when something could not be imported.
+    Existing keys of the same name are replaced. The whole file is validated before anything is sent. Exit code 1 if
+    something could not be imported.
     """
     from raftkv.cli import importer
     from raftkv.cli.moving.copies import copies_of
@@ -73,7 +74,7 @@ def import_file(
             chosen = remote.databases(chosen)
             endpoint.check()
             with importer.Sender(endpoint.address, endpoint.user, endpoint.password) as sender:
-                sender.reach()  # before Redis is put to the trouble of a copy
+                sender.reach()  # fail before Redis does the work of a full sync
                 if follow:
                     sys.exit(Follower(remote, sender, chosen, skip_unsupported=skip_unsupported, as_json=as_json).run())
         with nullcontext(file) if remote is None else copies_of(remote) as source:

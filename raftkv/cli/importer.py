@@ -1,8 +1,8 @@
-"""What a file of Redis holds, into a cluster. How such files are read is in :mod:`raftkv.offline.importing`.
+"""Imports a Redis RDB or AOF file into a cluster. The files are parsed by :mod:`raftkv.offline.importing`.
 
-A file is read twice: once to its end, so that damage, or something that raftkv has not, is found before anything is
-sent; and once to be sent. Keys go as commands that replace what was there, so an import can be repeated. What is in an
-append-only file is run here first, and the keys that result are sent.
+A file is read twice. The first pass finds corruption and unsupported data before anything is sent, and the second pass
+sends. Keys are sent as commands that replace any existing value, so an import can safely be repeated. An AOF is
+replayed locally first, and the resulting keys are sent.
 """
 
 from __future__ import annotations
@@ -33,41 +33,41 @@ from raftkv.store.rebuild import Piece, commands
 BATCH_COMMANDS: Final = 512
 BATCH_BYTES: Final = 1 << 20
 FIRST_S: Final = 15.0
-"""The first answer may take so long: more than an election, and little for who mistyped the address."""
+"""Deadline for the first reply: longer than an election, but short enough to report a mistyped address quickly."""
 DEADLINE_S: Final = 120.0
-"""A batch may take so long, with elections in between."""
+"""Deadline for one batch, including retries across elections."""
 ATTEMPT_S: Final = 20.0
-"""One attempt at it: a value of many megabytes on a slow disk takes longer than the client allows by default."""
+"""Timeout for one attempt at a batch. A multi-megabyte value on a slow disk exceeds the client's default."""
 NAMES_SHOWN: Final = 10
 SHOW_S: Final = 0.2
 
 
 @dataclass(slots=True)
 class Counts:
-    """What was met in a file."""
+    """Statistics about the contents of an imported file."""
 
     keys: Counter[str] = field(default_factory=Counter)
-    """By type."""
+    """Number of keys per value type."""
     libraries: int = 0
-    """Of functions."""
+    """Number of function libraries."""
     commands: int = 0
-    """Of append-only files."""
+    """Number of commands replayed from append-only files."""
     failed: int = 0
-    """Those among them that answered an error."""
+    """Number of replayed commands that returned an error."""
     expired: int = 0
-    """Keys that had expired already; they are not sent."""
+    """Number of keys that had already expired and were not sent."""
     skipped: Counter[str] = field(default_factory=Counter)
     names: dict[str, list[str]] = field(default_factory=dict)
-    """The first few of what was skipped, by kind."""
+    """The first few names of skipped items, by kind."""
     truncated: list[str] = field(default_factory=list)
     _passes: bool = False
-    """The key whose pieces come had expired when the first of them came."""
+    """Whether the current key had already expired when its first piece arrived."""
     _library_texts: set[bytes] = field(default_factory=set)
-    """Every master of a Redis Cluster has its own copy of a library."""
+    """Library sources seen so far, for deduplication: every master of a Redis Cluster has its own copy."""
 
     @classmethod
     def skipped_in(cls, parts: Iterable[Counts]) -> Counts:
-        """What was skipped in any of ``parts``."""
+        """Merge the skipped items of ``parts`` into a new object."""
         total = cls()
         for part in parts:
             total.skipped += part.skipped
@@ -76,13 +76,13 @@ class Counts:
         return total
 
     def take(self, event: Piece | Library | Skipped | Truncated, now_ms: int) -> bool:
-        """Whether it is something to be sent."""
+        """Count ``event``, and return whether it should be sent to the cluster."""
         if isinstance(event, Library):
             self._library_texts.add(event.text)
             self.libraries = len(self._library_texts)
             return True
         if isinstance(event, Piece):
-            if event.first:  # for all of it: the expiry goes with the last piece, and would be missed on what was sent
+            if event.first:  # decide once per key: the TTL is sent last, so a partly sent key would never expire
                 self._passes = event.expire_at_ms is not None and event.expire_at_ms <= now_ms
             if self._passes:
                 self.expired += event.last
@@ -101,12 +101,12 @@ class Counts:
         return False
 
     def left_out(self) -> dict[str, Any]:
-        """What was skipped, for a report."""
+        """Return the counts and names of skipped items, for the report."""
         return {kind: {"count": count, "names": self.names[kind]} for kind, count in self.skipped.items()}
 
 
 class Sender:
-    """Sends batches, one on its way while the next is read."""
+    """Sends commands to the cluster in batches, with one batch in flight while the next is being read."""
 
     def __init__(self, address: str, user: str, password: str) -> None:
         self._address = address
@@ -119,15 +119,15 @@ class Sender:
         self._words: list[list[bytes]] = []
         self._bytes = 0
         self.sent = 0
-        """Commands that were acknowledged."""
+        """Number of acknowledged commands."""
 
     def reach(self) -> None:
-        """Raises RaftKVError when the cluster does not answer."""
+        """Check that the cluster replies. Raises RaftKVError if it does not."""
         with RaftKV([self._address], deadline_s=FIRST_S, **self._access) as client:
             client.execute("INFO", "keyspace")
 
     def add(self, event: Piece | Library) -> None:
-        """Raises RaftKVError when this or an earlier batch failed."""
+        """Queue the commands for ``event``. Raises RaftKVError if an earlier batch failed."""
         if isinstance(event, Library):
             self._words.append([b"FUNCTION", b"LOAD", b"REPLACE", event.text])
             return
@@ -139,13 +139,13 @@ class Sender:
             self._bytes += sum(map(len, words))
 
     def flush(self) -> None:
-        """Send what was added. It is acknowledged when :meth:`wait` has returned."""
+        """Start sending the queued commands. Call :meth:`wait` to wait for the acknowledgement."""
         if self._words:
             self._submit(self._words)
             self._words, self._bytes = [], 0
 
     def wait(self) -> None:
-        """Until all that was submitted is acknowledged. Raises RaftKVError."""
+        """Wait until every submitted batch is acknowledged. Raises RaftKVError."""
         if self._sending is not None:
             sending, self._sending = self._sending, None
             sending.result()
@@ -169,7 +169,7 @@ class Sender:
             raise failed
 
     def client(self, database: int) -> RaftKV[bytes]:
-        """Open until the sender is closed."""
+        """Return the client for ``database``, which stays open until the sender is closed."""
         if database not in self._clients:
             self._clients[database] = RaftKV(
                 [self._address], db=database, deadline_s=DEADLINE_S, attempt_timeout_s=ATTEMPT_S, **self._access
@@ -192,10 +192,10 @@ def run(
     skip_unsupported: bool,
     databases: Mapping[int, int] | None = None,
 ) -> dict[str, Any]:
-    """Import ``file`` (- is standard input), or the copies of a running Redis, into the cluster of the node ``to``.
+    """Import ``file`` (- is standard input), or the RDB files of a running Redis, through the node ``to``.
 
-    Returns the report. Raises RaftKVError (nothing was sent, or it says what is in the cluster and what to do), OSError,
-    ValueError.
+    Return the report. Raises OSError, ValueError or RaftKVError. If anything was sent before a RaftKVError, the message
+    says how much and what to do.
     """
     counts, began = Counts(), time.monotonic()
     with ExitStack() as stack:
@@ -214,7 +214,7 @@ def run(
 
 
 def _spool_standard_input(stack: ExitStack) -> Path:
-    """A temporary copy, which can be checked to its end before anything is sent."""
+    """Copy standard input to a temporary file, so that all of it can be validated before anything is sent."""
     path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-import-"))) / "input"
     try:
         with path.open("wb") as file:
@@ -227,7 +227,7 @@ def _spool_standard_input(stack: ExitStack) -> Path:
 
 
 def _send(source: Import, sender: Sender, counts: Counts) -> None:
-    """Raises RaftKVError that says what is in the cluster now, and what to do."""
+    """Send the file's contents. On failure, raise a RaftKVError that says what was written and what to do."""
     sender.reach()
     clock = SystemClock()
     try:
@@ -242,7 +242,7 @@ def _send(source: Import, sender: Sender, counts: Counts) -> None:
 
 
 def _results(source: Import, counts: Counts, now_ms: int) -> Iterator[Piece | Library | Skipped | Truncated]:
-    """What the file comes to: its keys as they are read, or those that its commands leave."""
+    """Yield the data to import: the keys as they are read or, for an AOF, the keys left after replaying it."""
     loaded: Loaded | None = None
     for event in _shown(source, "reading" if source.replays else "sending"):
         if not isinstance(event, Piece | Replay | Library):
@@ -261,12 +261,12 @@ def _results(source: Import, counts: Counts, now_ms: int) -> Iterator[Piece | Li
 
 def _what_to_do(sent: int) -> str:
     if not sent:
-        return "Nothing was acknowledged; mend the cause and run the same command again."
-    return f"{sent:,} commands were acknowledged. Mend the cause and run the same command again: keys are replaced, not doubled."
+        return "Nothing was acknowledged; fix the cause and run the same command again."
+    return f"{sent:,} commands were acknowledged. Fix the cause and run the same command again: keys are replaced, not duplicated."
 
 
 def _shown(source: Import, what: str) -> Iterator[Event]:
-    """The events, with a line on the terminal that is written over."""
+    """Yield the events of ``source`` while updating a progress line on the terminal."""
     began = shown = time.monotonic()
     terminal = sys.stderr.isatty()
     for event in source:
@@ -305,14 +305,14 @@ def _report(source: Import, counts: Counts, sent: int, seconds: float) -> dict[s
 
 
 def left_out(skipped: dict[str, Any]) -> Iterator[str]:
-    """:meth:`Counts.left_out` for people."""
+    """Format the result of :meth:`Counts.skipped_report` as lines of text."""
     for kind, one in skipped.items():
         more = ", ..." if one["count"] > len(one["names"]) else ""
         yield f"LEFT OUT {one['count']:,} x {kind}: {', '.join(one['names'])}{more}"
 
 
 def lines(report: dict[str, Any]) -> list[str]:
-    """The report for people."""
+    """Format the report as lines of text."""
     kinds = ", ".join(f"{count:,} {kind}" for kind, count in report["types"].items())
     lines = [f"imported {report['keys']:,} keys" + (f" ({kinds})" if kinds else "")]
     if report["libraries"]:

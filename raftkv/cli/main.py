@@ -1,8 +1,8 @@
 """Entry point of ``raftkv``.
 
-A node lives for months in the process that begins here. So ``raftkv server`` with nothing but settings goes past typer:
-what parses and explains command lines would take 13 MiB of each node and half a second of its start. Everything else,
-``--help`` and mistakes included, is :mod:`raftkv.cli.app`'s.
+A node is a long-lived process, so ``raftkv server`` bypasses typer when its arguments are only settings: importing
+typer would cost each node 13 MiB and half a second of startup. Everything else, including ``--help`` and usage errors,
+is handled by :mod:`raftkv.cli.app`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ EXIT_OUTPUT: Final = 74
 
 
 def _as_well_as_it_goes(error: UnicodeError) -> tuple[str | bytes, int]:
-    """A path need not be UTF-8: it goes out as it came in. A character that the terminal does not have is a ``?``."""
+    """Handle an encoding error on stdout: restore the raw bytes of non-UTF-8 paths, and print ``?`` for the rest."""
     assert isinstance(error, UnicodeEncodeError)
     text = error.object[error.start : error.end]
     return b"".join(bytes((ord(one) - 0xDC00,)) if "\udc80" <= one <= "\udcff" else b"?" for one in text), error.end
@@ -37,12 +37,12 @@ def main() -> None:
         try:
             _run(sys.argv[1:])
         finally:
-            if sys.stdout:  # none when it is closed
-                sys.stdout.flush()  # what cannot be written is said here, not ignored by the interpreter at its end
+            if sys.stdout:  # None if stdout is closed
+                sys.stdout.flush()  # report a write error here; the interpreter would ignore it at exit
     except ConfigError as error:
         print(f"raftkv: {error.message}", file=sys.stderr)
         sys.exit(server.EXIT_CONFIG)
-    except BrokenPipeError:  # `raftkv cli ... | head`: whoever read our output has enough
+    except BrokenPipeError:  # `raftkv cli ... | head`: the reader has exited
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(1)
     except OSError as error:  # `raftkv snapshot dump ... > FILE` on a full disk

@@ -1,7 +1,7 @@
-"""What ``raftkv cluster`` asks and tells: the members through the leader, their changes, and what to do next.
+"""Implements ``raftkv cluster``: queries and changes the membership, and formats the results.
 
-Requests go through :mod:`raftkv.client`, which finds the leader, follows it, and repeats what certainly did not happen
-until its deadline. A change whose answer was lost is not repeated: the configuration says whether it took place.
+Requests go through :mod:`raftkv.client`, which finds the leader and, until its deadline, retries requests that
+definitely failed. A change whose reply was lost is not retried: the configuration shows whether it took effect.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ from raftkv.config_values import PORT_MAX, is_loopback, join_address, split_addr
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 
 POLL_S: Final = 0.2
-"""Between two looks at a node that is awaited."""
+"""Polling interval while waiting for a learner to be promoted."""
 TELL_S: Final = 5.0
-"""Between two lines about it when nothing changes, where lines cannot be written over."""
+"""Minimum interval between progress lines when the output is not a terminal."""
 ATTEMPT_S: Final = 8.0
-"""For one request with one node: longer than a node waits for a quorum by default."""
+"""Timeout for one request to one node, longer than a node's default wait for a quorum."""
 
 Fields = dict[str, Any]
 
 
 class GoneError(RaftKVError):
-    """The awaited node is no member any more."""
+    """The awaited node has been removed from the cluster."""
 
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """An answer to RAFT.MEMBERS."""
+    """A parsed reply to RAFT.MEMBERS."""
 
     fields: Fields
 
@@ -59,7 +59,7 @@ class Group:
 
     @property
     def strength(self) -> str:
-        """``3 voters, 1 may fail``; where nobody leads only who is there, because too many have failed already."""
+        """The cluster's fault tolerance, such as ``3 voters, 1 may fail``. Without a leader, only the voter counts."""
         down = sum(bool(one["voter"]) and not one["connected"] for one in self.members)
         text = _counted(self.voters, "voter") + (f", {down} not connected" if down else "")
         if not self.fields["leader_id"]:
@@ -69,10 +69,10 @@ class Group:
 
 
 class Admin:
-    """Somebody who looks after a cluster."""
+    """A client for cluster administration commands."""
 
     def __init__(self, address: str, *, timeout_s: float, user: str, password: str) -> None:
-        """``address`` of any node; ``timeout_s`` bounds each request with all its repetitions."""
+        """Connect through ``address``, which may be any node. ``timeout_s`` bounds each request, including retries."""
         self._client = RaftKV(
             [address], deadline_s=timeout_s, attempt_timeout_s=min(ATTEMPT_S, timeout_s), username=user or None,
             password=password or None, max_connections=2, **tls.arguments(),
@@ -82,19 +82,22 @@ class Admin:
         self._client.close()
 
     def look(self) -> Group:
-        """The members, as the leader sees them, or the node that was asked while there is none."""
+        """Return the membership as the leader sees it or, without a leader, as the contacted node sees it."""
         return Group(self._client.cluster_members())
 
     def alarms(self) -> list[Fields]:
-        """The alarms that stand."""
+        """Return the active alarms."""
         return [report(one) for one in self._client.execute("RAFT.ALARM", "LIST")]
 
     def clear_alarm(self, node_id: str, kind: str) -> int:
-        """How many were cleared."""
+        """Clear an alarm, and return the number of alarms cleared."""
         return int(self._client.execute("RAFT.ALARM", "CLEAR", node_id, kind))
 
     def change(self, words: list[str], happened: Callable[[Group], bool]) -> Group:
-        """Order a change, and look at what came of it. ``happened`` tells it in a configuration."""
+        """Send a membership command and return the resulting membership.
+
+        If the outcome is unknown, ``happened`` decides from the membership whether the change took effect.
+        """
         try:
             self._client.execute(*words)
         except UnknownOutcomeError as error:
@@ -108,8 +111,9 @@ class Admin:
     def wait(
         self, node_id: str, *, within_s: float, tell: Callable[[str], None], monotonic: Callable[[], float]
     ) -> Group:
-        """Until ``node_id`` votes. Raises GoneError when it is removed, RaftKVError when it is too old or
-        time is up.
+        """Wait until ``node_id`` is a voter.
+
+        Raises MemberRemovedError if the node is removed, and RaftKVError if its version is too old or time runs out.
         """
         until = monotonic() + within_s
         while True:
@@ -134,7 +138,7 @@ class Admin:
 
 
 class Progress:
-    """One line that is written over on a terminal; elsewhere a line when there is news."""
+    """Progress output: one line updated in place on a terminal, otherwise an occasional line when the text changes."""
 
     def __init__(self, write: Callable[[str], object], *, terminal: bool, monotonic: Callable[[], float]) -> None:
         self._write = write
@@ -154,13 +158,13 @@ class Progress:
         self._last = text
 
     def end(self) -> None:
-        """Leave the line."""
+        """Erase the progress line on a terminal."""
         if self._terminal and self._last:
             self._write("\r\x1b[K")
 
 
 def describe(member: Fields) -> str:
-    """How far a learner is, for the one who waits for it."""
+    """Describe how far a learner has caught up."""
     node_id = member["node"]
     if not member["connected"]:
         return f"{node_id} is not connected to the leader: is it started?"
@@ -169,9 +173,9 @@ def describe(member: Fields) -> str:
     return f"{node_id} is a learner, {member['lag']} entries behind"
 
 
-# ---------------------------------------------------------------- what is shown
+# ---------------------------------------------------------------- formatting
 def health_text(health: Health) -> str:
-    """The output of ``status``: verdict, reasons, summary and table."""
+    """Format the output of ``status``: verdict, reasons, summary and table."""
     first, *rest = [one if one.isprintable() else ascii(one) for one in health.reasons] or ["all members are up"]
     if health.eventual_at:
         rest.append(f"eventual databases still serve reads and writes at {', '.join(health.eventual_at)}")
@@ -186,18 +190,18 @@ def health_text(health: Health) -> str:
 
 
 def summary(group: Group) -> str:
-    """The cluster's id, leader, size and version in one line."""
+    """Format the cluster's id, leader, size and version as one line."""
     fields = group.fields
     learners = len(group.members) - group.voters
     leader = fields["leader_id"] or "none"
     text = f"cluster {fields['cluster']}, leader {leader}, term {fields['term']}: {group.strength}" + (
         f"; {_counted(learners, 'learner')}" if learners else ""
     )
-    if "cluster_version" in fields:  # older nodes do not say
+    if "cluster_version" in fields:  # absent on older nodes
         text += f"; cluster version {fields['cluster_version']}"
     if fields["changing"]:
         text += f"; a change of the members (entry {fields['configuration_index']}) is not committed yet"
-    databases = fields.get("eventual_databases")  # older nodes do not say
+    databases = fields.get("eventual_databases")  # absent on older nodes
     if databases:
         text += f"; eventual databases: {', '.join(map(str, databases))}"
     return text
@@ -208,7 +212,7 @@ def _counted(number: int, what: str) -> str:
 
 
 def table(group: Group) -> str:
-    """All members, one a line."""
+    """Format the members as a table."""
     columns = ("node", "role", "supports", "behind", "heard of", "clients", "peers", "disk", "")
     return tables.table(columns, (_row(one, group) for one in group.members), {"supports", "behind", "heard of"})
 
@@ -237,7 +241,7 @@ def _row(member: Fields, group: Group) -> list[str]:
 
 
 def alarms_text(standing: list[Fields]) -> str:
-    """One line an alarm."""
+    """Format the alarms as a table."""
     if not standing:
         return "no alarm stands"
     rows = [[one["node"], one["kind"], _moment(one["since_ms"]), one["reason"]] for one in standing]
@@ -248,25 +252,25 @@ def _moment(since_ms: int) -> str:
     return f"{datetime.fromtimestamp(since_ms / 1000, UTC):%Y-%m-%d %H:%M:%S}"
 
 
-# ---------------------------------------------------------------- what to do next
+# ---------------------------------------------------------------- instructions for starting a new node
 def start_words(node_id: str, address: str, cluster_id: str) -> list[str]:
-    """The command that starts the new node on its machine."""
+    """Return the command line that starts the new node on its machine."""
     host, port = split_address(address)
     words = ["raftkv", "server", "--id", node_id]
-    if PEER_PORT_OFFSET < port <= PORT_MAX:  # ports as they are by default: clients at the peers' less the offset
+    if PEER_PORT_OFFSET < port <= PORT_MAX:  # by default, client port = peer port - offset
         words += ["--listen", join_address(host, port - PEER_PORT_OFFSET)]
     return [*words, "--peer-listen", address, "--cluster-id", cluster_id, "--join", "--data", f"data/{node_id}"]
 
 
 def start_advice(node_id: str, address: str, cluster_id: str) -> str:
-    """How to start it, in words."""
+    """Return instructions for starting the new node."""
     host, _ = split_address(address)
     lines = [
         "start it on its machine, with an empty data directory:",
         "",
         "  " + shlex.join(start_words(node_id, address, cluster_id)),
         "",
-        f"Where it listens on another address than {address} (DNS, NAT), let --peer-listen say that one and add",
+        f"If it listens on an address other than {address} (DNS, NAT), give that address to --peer-listen and add",
         f"  --peer-advertise {address}",
     ]
     if not is_loopback(host):

@@ -1,4 +1,4 @@
-"""Options that several commands have: where a node is, and as whom to ask it."""
+"""Connection options shared by several commands: the node's address and the credentials."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TIMEOUT_S_MAX: Final = 86_400.0
 
 
 class OutputFormat(StrEnum):
-    """What ``--format`` takes."""
+    """The values of ``--format``."""
 
     RAW = "raw"
     JSON = "json"
@@ -29,7 +29,7 @@ class OutputFormat(StrEnum):
 
 
 def _port(given: str | int) -> int:
-    if str(given).startswith("tcp://"):  # RAFTKV_PORT as Kubernetes sets it for a Service called raftkv: not for us
+    if str(given).startswith("tcp://"):  # ignore the RAFTKV_PORT that Kubernetes sets for a Service named raftkv
         return DEFAULT_PORT
     try:
         return Integer(1, PORT_MAX).read(given)
@@ -89,7 +89,7 @@ def _fail(context: typer.Context, message: str) -> NoReturn:
 
 
 def _host_and_port(context: typer.Context, alias: str, address: str, host: str, port: int) -> tuple[str, int]:
-    """A flag wins over a variable."""
+    """Resolve the host and port from the options. A flag takes precedence over an environment variable."""
     try:
         if address:
             return split_address(address)

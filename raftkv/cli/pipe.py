@@ -1,7 +1,7 @@
-"""``raftkv cli --pipe``: mass insertion. Bytes go to the server as they come; replies are only counted.
+"""``raftkv cli --pipe``: mass insertion. Input is streamed to the server, and replies are only counted.
 
-The end is an ECHO with a random text: when that comes back, every reply before it has come (redis-cli's way, see
-https://redis.io/docs/latest/develop/use/patterns/bulk-loading/).
+As in redis-cli, the input is followed by an ECHO of a random marker. When the marker comes back, all earlier replies
+have arrived. See https://redis.io/docs/latest/develop/use/patterns/bulk-loading/.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from raftkv.saved_text import Utf8Stream
 from raftkv.tls.mistakes import explain
 
 CHUNK: Final = 256 * 1024
-"""Bytes read from the input at a time; more is read only when this was sent, so that the server sets the pace."""
+"""Bytes read from the input at a time. The next read waits until these are sent, which provides backpressure."""
 ERRORS_KEPT: Final = 10
-"""First error replies whose text is shown."""
+"""Number of error replies whose text is shown."""
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What came back."""
+    """The reply and error counts of a mass insertion."""
 
     replies: int = 0
     errors: int = 0
     first_errors: list[str] = field(default_factory=list)
     problem: str = ""
-    """Why it ended early; empty when every reply came."""
+    """Why the insertion ended early; empty if every reply arrived."""
 
 
 @dataclass(slots=True)
 class _Pump:
-    """Sends what it reads, counts what comes back."""
+    """Copies the input to the socket and counts the replies."""
 
     sock: socket.socket
     source: int
@@ -50,13 +50,13 @@ class _Pump:
     pending: memoryview = field(default_factory=lambda: memoryview(b""))
     text: Utf8Stream = field(default_factory=Utf8Stream)
     ended: bool = False
-    """The input is at its end and the marker is queued."""
+    """Whether the input is exhausted and the marker is queued."""
     done: bool = False
     last: bytes = b"\n"
     reader: hiredis.Reader = field(default_factory=hiredis.Reader)
 
     def step(self, timeout_s: float) -> bool:
-        """Move bytes either way; False when nothing moved within ``timeout_s``."""
+        """Do one round of I/O. Return False if nothing was ready within ``timeout_s``."""
         reads: list[socket.socket | int] = [self.sock]
         if not self.ended and not self.pending:
             reads.append(self.source)
@@ -67,7 +67,7 @@ class _Pump:
             with suppress(SSLWantWriteError):
                 self.pending = self.pending[self.sock.send(self.pending) :]
         if self.sock in readable:
-            with suppress(SSLWantReadError):  # half a record
+            with suppress(SSLWantReadError):  # incomplete TLS record
                 self._take_replies()
         return bool(readable or writable)
 
@@ -102,8 +102,8 @@ class _Pump:
 def pump(connection: socket.socket, source: int, *, timeout_s: float) -> Outcome:
     """Send everything from the file descriptor ``source``, RESP or inline commands, and count the replies.
 
-    ``connection`` is a connected, authenticated socket, which is closed here. Gives up when nothing
-    moved for ``timeout_s``; the outcome then says so.
+    ``connection`` is a connected, authenticated socket, which this function closes. After ``timeout_s`` without
+    progress, the function gives up and records the problem in the outcome.
     """
     outcome = Outcome()
     with connection as sock:
@@ -113,7 +113,7 @@ def pump(connection: socket.socket, source: int, *, timeout_s: float) -> Outcome
         began = time.monotonic()
         try:
             while not pump.done:
-                # Only silence after the input's end counts: whoever writes the input may take their time.
+                # Time spent waiting for input does not count: the producer may be slow.
                 if pump.step(timeout_s) or not (pump.ended or pump.pending):
                     began = time.monotonic()
                 elif time.monotonic() - began >= timeout_s:

@@ -1,4 +1,4 @@
-"""Asking nodes how they are: who leads, and does it serve. Used by ``raftkv dev``, tests and benchmarks."""
+"""Probes nodes for their status, the current leader and readiness. Used by ``raftkv dev``, tests and benchmarks."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from raftkv.errors import RaftKVError
 Address = tuple[str, int]
 ASK_TIMEOUT_S: Final = 1.0
 POLL_S: Final = 0.05
-"""Between two questions, where there is nothing to wait on but the answer."""
+"""Polling interval while waiting for a leader."""
 PROBE_KEY: Final = "raftkv:probe"
-"""Read, never written: a linearizable GET of any key proves that a leader serves."""
+"""A key that is only ever read: a successful linearizable GET of any key proves that a leader is serving."""
 
 
 def status(
     address: Address, *fields: str, password: str = "", user: str = "", timeout_s: float = ASK_TIMEOUT_S
 ) -> dict[str, str] | None:
-    """RAFT.STATUS of a node (of ``fields``) as text, or None while it does not answer it."""
+    """Return a node's RAFT.STATUS (only ``fields``, if given) as strings, or None if the request fails."""
     try:
         with Connection(*address, timeout_s=timeout_s) as connection:
             connection.greet(password=password, user=user)
@@ -36,7 +36,7 @@ def status(
 
 
 def serves(address: Address, *, password: str = "", user: str = "", timeout_s: float = ASK_TIMEOUT_S) -> bool:
-    """Whether a node answers a linearizable read."""
+    """Return whether a node can serve a linearizable read."""
     try:
         with Connection(*address, timeout_s=timeout_s) as connection:
             connection.greet(password=password, user=user)
@@ -46,7 +46,7 @@ def serves(address: Address, *, password: str = "", user: str = "", timeout_s: f
 
 
 def leader(addresses: Sequence[Address], *, password: str = "", user: str = "") -> int | None:
-    """Place in ``addresses`` of the node that says it leads, in the highest term if several do; else None."""
+    """Return the index in ``addresses`` of the node that claims leadership in the highest term, or None."""
     best: tuple[int, int] | None = None
     for place, address in enumerate(addresses):
         found = status(address, password=password, user=user)
@@ -56,7 +56,9 @@ def leader(addresses: Sequence[Address], *, password: str = "", user: str = "") 
 
 
 def wait_leader(addresses: Sequence[Address], *, password: str = "", user: str = "", within_s: float = 30.0) -> int:
-    """Place of a leader that answers a linearizable read. Raises TimeoutError after ``within_s``."""
+    """Wait for a leader that serves a linearizable read, and return its index. Raises TimeoutError after
+    ``within_s``.
+    """
     deadline = time.monotonic() + within_s
     while True:
         place = leader(addresses, password=password, user=user)
@@ -68,7 +70,7 @@ def wait_leader(addresses: Sequence[Address], *, password: str = "", user: str =
 
 
 def role_if_ready(http_port: int, *, tls: bool) -> str | None:
-    """Of a node that was started on this machine. ``/ready`` asks for no password, and none is sent."""
+    """Return the role of a local node if it is ready, otherwise None. ``/ready`` needs no password, so none is sent."""
     connection = HTTPConnection(LOOPBACK, http_port, timeout=ASK_TIMEOUT_S)
     if tls:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

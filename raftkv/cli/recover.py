@@ -1,7 +1,7 @@
-"""``raftkv recover``: looking at a survivor's data directory, and making a new cluster of it when the quorum is lost.
+"""``raftkv recover``: after quorum loss, inspect a survivor's data directory or force a new cluster from it.
 
-The work is done in :mod:`raftkv.offline.recover`; here it is asked for, confirmed and explained. docs/recovery.md is the
-page for operators.
+This module handles options, confirmation and output; :mod:`raftkv.offline.recover` does the work. The operator's guide
+is docs/recovery.md.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftkv.offline.recover import MemberReport, Report
 
 EXIT_NOT_DONE: Final = 1
-"""Looked at, and damaged; or not confirmed."""
+"""The inspected directory is damaged, or the user did not confirm."""
 EXIT_REFUSED: Final = 2
 
 CHOOSING: Final = """\
@@ -47,21 +47,21 @@ def recover(
         typer.Option("--cluster-id", metavar="ID", help="Id of the new cluster. Default: random.", show_default=False),
     ] = "",
     accept: Annotated[
-        bool, typer.Option("--yes-i-accept-data-loss", help="Do not ask. Needed where there is no terminal.")
+        bool, typer.Option("--yes-i-accept-data-loss", help="Skip the confirmation. Required without a terminal.")
     ] = False,
     even_if_not_a_member: Annotated[
         bool,
         typer.Option(
             "--even-if-not-a-member",
-            help="Also take a node that was removed, or never fully added, though its data is old or partial.",
+            help="Also accept a node that was removed, or never fully added, though its data is old or partial.",
         ),
     ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object on standard output.")] = False,
 ) -> None:
-    """When a majority of the voters is lost for good: look at a survivor, or go on with it alone.
+    """After permanently losing a majority of voters, inspect a survivor or force a new cluster from it.
 
-    Without --force-new-cluster nothing is changed: it shows what the directory holds, and how to choose the best
-    survivor. docs/recovery.md explains all of it.
+    Without --force-new-cluster nothing is changed: the command shows what the directory holds and how to choose the
+    best survivor. See docs/recovery.md.
     """
     if not force_new_cluster and (cluster_id or accept or even_if_not_a_member):
         _refuse("--cluster-id, --yes-i-accept-data-loss and --even-if-not-a-member belong to --force-new-cluster")
@@ -93,7 +93,7 @@ def _to_stderr(line: str) -> None:
     print(line, file=sys.stderr)
 
 
-# --------------------------------------------------------------------- looking
+# --------------------------------------------------------------------- inspecting
 def _show(report: Report, data: Path, *, as_json: bool) -> int:
     if as_json:
         print(json.dumps(asdict(report)))
@@ -104,7 +104,7 @@ def _show(report: Report, data: Path, *, as_json: bool) -> int:
 
 
 def shown(report: Report) -> Iterable[str]:
-    """The report for people; the first line is the one that survivors are compared by."""
+    """Format the report as lines of text. Operators compare survivors by the first line."""
     if report.last_term is None:
         yield "last term unknown, last index unknown"
     else:
@@ -178,7 +178,7 @@ def _confirm(report: Report, new_id: str, say: Callable[[str], None], *, accepte
 
 
 def warning(report: Report, new_id: str) -> Iterable[str]:
-    """What is going to happen, and what it may cost."""
+    """Yield the warning that explains what the recovery does and which data may be lost."""
     covered = report.snapshot.index if report.snapshot else 0
     learner = next((one for one in report.members if one.node_id == report.node_id and not one.voter), None)
     yield f"FORCING A NEW CLUSTER: cluster {report.cluster_id} is given up, {report.node_id} alone begins cluster {new_id}."
@@ -203,7 +203,7 @@ def _given_up(report: Report) -> Iterable[str]:
 
 
 def closing(report: Report, new_id: str, index: int, data: Path) -> Iterable[str]:
-    """What to do next."""
+    """Yield the instructions to follow after a successful recovery."""
     node_id = report.node_id
     yield ""
     yield f"DONE: {node_id} is the only member of cluster {new_id} (entry {index})."

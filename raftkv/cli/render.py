@@ -1,4 +1,4 @@
-"""Replies as people and scripts read them: ``pretty`` (as redis-cli on a terminal), ``raw``, ``json``, ``table``."""
+"""Output formats for replies: ``pretty`` (like redis-cli on a terminal), ``raw``, ``json`` and ``table``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Format: TypeAlias = Literal["pretty", "raw", "json", "table"]
 _TEXT_COMMANDS: Final = frozenset(
     {"INFO", "LOLWUT", "CLUSTER INFO", "CLUSTER NODES", "CLIENT LIST", "CLIENT INFO", "LATENCY DOCTOR", "MEMORY DOCTOR"}
 ) | {"RAFT.METRICS"}
-"""Their bulk string is text for people, shown as it is (redis-cli does the same)."""
+"""Commands whose bulk string reply is human-readable text and is printed unquoted, as in redis-cli."""
 
 _RED: Final = "\x1b[31m"
 _DIM: Final = "\x1b[2m"
@@ -27,13 +27,13 @@ _RESET: Final = "\x1b[0m"
 
 
 def is_text(words: list[bytes]) -> bool:
-    """Whether the command that ``words`` name answers text for people."""
+    """Return whether the command in ``words`` replies with human-readable text."""
     names = [word.decode("utf-8", "replace").upper() for word in words[:2]]
     return bool(names) and (names[0] in _TEXT_COMMANDS or " ".join(names) in _TEXT_COMMANDS)
 
 
 def render(value: Value, style: Format, *, text: bool = False, color: bool = False) -> bytes:
-    """The whole output for one reply, with a line end. ``text``: a bulk string is shown unquoted."""
+    """Format one reply, including the final newline. With ``text``, a bulk string is printed unquoted."""
     if style == "json":
         return json.dumps(as_json(value), ensure_ascii=False, allow_nan=False).encode() + b"\n"
     if style == "table":
@@ -111,7 +111,7 @@ def _raw(value: Value) -> bytes:
 
 # --------------------------------------------------------------------------- json
 def as_json(value: Value) -> Any:
-    r"""What :mod:`json` can write. Bytes that are not UTF-8 become ``\xNN``; a map keeps its keys as text."""
+    r"""Convert a reply to JSON-serializable values. Non-UTF-8 bytes become ``\xNN``, and map keys become strings."""
     if isinstance(value, Map):
         return {_key(key): as_json(item) for key, item in value.pairs}
     if isinstance(value, list):
@@ -148,7 +148,7 @@ def _table(value: Value, *, color: bool) -> bytes:
 
 
 def _grid(value: Value) -> tuple[list[str], list[list[str]]]:
-    """(column names, rows). A map is a row a field; a list of maps a row a map; a list of lists a row a list."""
+    """Return (column names, rows): one row per field of a map, or one row per element of a list."""
     if isinstance(value, Map):
         return ["field", "value"], [[_cell(key), _cell(item)] for key, item in value.pairs]
     if isinstance(value, list) and value:

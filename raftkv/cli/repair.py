@@ -1,7 +1,7 @@
-"""``raftkv repair``: setting the damaged content of a stopped node aside, so that the others take the node back.
+"""``raftkv repair``: move a stopped node's damaged data aside, so that the node can rejoin and resync from its peers.
 
-The work is done in :mod:`raftkv.offline.repair`; here it is asked for, confirmed and explained.
-docs/repair.md is the page for operators.
+This module handles options, confirmation and output; :mod:`raftkv.offline.repair` does the work. The operator's guide
+is docs/repair.md.
 """
 
 from __future__ import annotations
@@ -23,18 +23,19 @@ if TYPE_CHECKING:
     from raftkv.offline.repair import Finding, StoppedNode
 
 EXIT_NOT_DONE: Final = 1
-"""Damaged, and not confirmed."""
+"""The directory is damaged, but the user did not confirm the repair."""
 EXIT_REFUSED: Final = 2
 
 
 def repair(
     data: Annotated[Path, typer.Argument(metavar="DIR", help="Data directory of the node, which must be stopped.")],
-    accept: Annotated[bool, typer.Option("--yes", help="Do not ask. Needed where there is no terminal.")] = False,
+    accept: Annotated[bool, typer.Option("--yes", help="Skip the confirmation. Required without a terminal.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object on standard output.")] = False,
 ) -> None:
-    """A damaged log or snapshot: say what is damaged, and set it aside so that the other nodes take this one back.
+    """Report a damaged log or snapshot, and move the data aside so that the node can resync from its peers.
 
-    Its next start does the rest. A sound directory is refused, and left as it is. docs/repair.md explains all of it.
+    The node completes the repair when it next starts. An intact directory is refused and left unchanged. See
+    docs/repair.md.
     """
     from raftkv.offline.repair import StoppedNode
 
@@ -83,7 +84,7 @@ def _confirmed(finding: Finding, *, as_json: bool) -> bool:
 
 
 def shown(finding: Finding) -> Iterator[str]:
-    """For people: what is damaged, what can be read, what is going to happen."""
+    """Yield lines that describe what is damaged, what is still readable and what the repair will do."""
     yield f"node         {finding.node_id} of cluster {finding.cluster_id}, disk {finding.disk_id}"
     yield f"unusable     {finding.unsound}"
     yield ""

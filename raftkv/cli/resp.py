@@ -1,7 +1,7 @@
-"""RESP as a command line needs it: replies keep the type that they had on the wire.
+"""A RESP parser for command-line tools, which preserves each reply's wire type.
 
-hiredis gives ``b"OK"`` for the status ``+OK`` and for the bulk string ``$2 OK``; a prompt must show the difference,
-so this parser keeps it. It reads replies that a person asked for; bulk work counts replies with hiredis.
+hiredis returns ``b"OK"`` for both the status ``+OK`` and the bulk string ``$2 OK``, but a shell must display them
+differently. This parser is meant for interactive use; bulk operations count replies with hiredis.
 
 Source of the format: https://redis.io/docs/latest/develop/reference/protocol-spec/
 """
@@ -15,19 +15,19 @@ from typing import Final, TypeAlias
 from raftkv.errors import ProtocolError
 
 LINE_MAX: Final = 64 * 1024
-"""A reply's first line is a type, a number or a message; a longer one is no RESP."""
+"""Maximum length of a reply's header line. A longer line means that the peer does not speak RESP."""
 DEPTH_MAX: Final = 64
-"""Replies nest a few levels; this bounds the recursion."""
+"""Maximum nesting depth of a reply, which bounds the parser's recursion."""
 
 
 class Status(str):
-    """``+OK``."""
+    """A simple string reply, such as ``+OK``."""
 
     __slots__ = ()
 
 
 class ErrorText(str):
-    """``-ERR ...``, without the minus."""
+    """An error reply, such as ``-ERR ...``, without the leading minus."""
 
     __slots__ = ()
 
@@ -39,22 +39,22 @@ class Number(str):
 
 
 class Text(bytes):
-    """A verbatim string, without its three-letter kind."""
+    """A verbatim string, without its three-letter format prefix."""
 
     __slots__ = ()
 
 
 class Push(list["Value"]):
-    """An out-of-band message of RESP3."""
+    """A RESP3 push message."""
 
 
 class Members(list["Value"]):
-    """A set of RESP3."""
+    """A RESP3 set."""
 
 
 @dataclass(frozen=True, slots=True)
 class Map:
-    """A map of RESP3, in the order of the wire; its keys may be of any type."""
+    """A RESP3 map as pairs in wire order. Keys may be of any type."""
 
     pairs: tuple[tuple[Value, Value], ...]
 
@@ -67,18 +67,18 @@ class _Incomplete(Exception):  # noqa: N818 -- not an error: more bytes are need
 
 
 class Parser:
-    """Bytes in, replies out. :meth:`feed`, then :meth:`next_reply` until it returns ``None``."""
+    """An incremental reply parser. Call :meth:`feed`, then :meth:`next_reply` until it returns ``None``."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._at = 0
 
     def feed(self, data: bytes) -> None:
-        """Take bytes from the server."""
+        """Append bytes received from the server."""
         self._buffer += data
 
     def next_reply(self) -> tuple[Value] | None:
-        """The next complete reply in a 1-tuple (a reply may be nil), or None. Raises ProtocolError."""
+        """Return the next complete reply in a 1-tuple (a reply may be nil), or None. Raises ProtocolError."""
         self._at = 0
         try:
             value = self._value(0)
@@ -154,13 +154,13 @@ class Parser:
             case b">":
                 return Push(self._items(size, depth))
         flat = self._items(2 * size, depth)
-        if kind == b"|":  # attributes describe the reply that follows; a prompt has no use for them
+        if kind == b"|":  # skip attributes, and return the reply that follows them
             return self._value(depth)
         return Map(tuple(zip(flat[::2], flat[1::2], strict=True)))
 
 
 def encode(argv: Sequence[bytes | str | int]) -> bytes:
-    """A command as an array of bulk strings."""
+    """Encode a command as an array of bulk strings."""
     out = [b"*%d\r\n" % len(argv)]
     for arg in argv:
         raw = arg if isinstance(arg, bytes) else str(arg).encode()
@@ -172,9 +172,9 @@ _ESCAPES: Final = {"n": b"\n", "r": b"\r", "t": b"\t", "b": b"\b", "a": b"\a"}
 
 
 def split_line(line: str) -> list[bytes]:
-    """Words of a line as redis-cli splits it: ``"..."`` with backslash escapes, ``'...'`` verbatim.
+    """Split a line into arguments as redis-cli does: ``"..."`` with backslash escapes, ``'...'`` verbatim.
 
-    Raises ValueError when a quote is not closed or is followed by more than a space.
+    Raises ValueError if a quote is unclosed, or if a closing quote is not followed by whitespace.
     """
     words: list[bytes] = []
     at = 0
@@ -211,7 +211,7 @@ def _word(line: str, at: int) -> tuple[bytes, int]:
 
 
 def _escape(line: str, at: int, quote: str) -> tuple[bytes, int]:
-    """What stands after a backslash at ``at - 1``: (bytes, next position)."""
+    """Decode the escape sequence whose backslash is at ``at - 1``. Return its bytes and the next position."""
     char = line[at]
     if quote == "'":
         return (b"'", at + 1) if char == "'" else (b"\\", at)

@@ -1,4 +1,4 @@
-"""``raftkv restore``: a fresh data directory, and with it a new cluster, out of a backup or a point of an archive."""
+"""``raftkv restore``: create the data directory of a new cluster from a backup or from a point in an archive."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def restore(
         Path, typer.Argument(metavar="SOURCE", help="A backup, or an archive's directory.", show_default=False)
     ],
     data: Annotated[
-        Path, typer.Option("--data", help="Data directory to make. It must be empty, or not exist.", show_default=False)
+        Path, typer.Option("--data", help="Data directory to create. It must be empty, or not exist.", show_default=False)
     ],
     node_id: Annotated[str, typer.Option("--id", help="Name of the node.")] = "n1",
     peers: Annotated[
@@ -53,10 +53,9 @@ def restore(
     no_eventual: Annotated[bool, typer.Option("--no-eventual", help="Leave eventual databases empty.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object on standard output.")] = False,
 ) -> None:  # fmt: skip
-    """Make the data directory of a node of a NEW cluster with the state of a backup, or of a point in an archive.
+    """Create the data directory for a node of a NEW cluster from a backup or from a point in an archive.
 
-    Simplest: restore one node, start it, and add the others with `raftkv cluster add`.
-    docs/backup.md explains all of it.
+    The simplest way is to restore one node, start it, and add the others with `raftkv cluster add`. See docs/backup.md.
     """
     try:
         members = _members(node_id, peers)
@@ -131,7 +130,7 @@ def _check(name: str, value: str, flag: str) -> None:
 
 
 def closing(made: Restored, point: Point, node_id: str, members: dict[str, str], data: Path) -> Iterable[str]:
-    """What came about, and what to do next."""
+    """Yield a summary of the restore and the instructions to follow next."""
     from raftkv.offline.backup import show_time
 
     peers = ",".join(f"{one}={address}" for one, address in members.items())

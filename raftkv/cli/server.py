@@ -1,4 +1,4 @@
-"""``raftkv server``: from its words to a running node."""
+"""``raftkv server``: parse the arguments and run a node."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from raftkv.config_values import YesNo
 from raftkv.errors import RaftKVError
 
 EXIT_CONFIG: Final = 2
-"""A setting is wrong, or a node could not start: starting it again will not help."""
+"""Exit code for an invalid setting or a failed startup, which a restart will not fix."""
 CONFIG: Final = "--config"
 
 
 def plain(words: Sequence[str]) -> dict[str, Any] | None:
-    """Settings, as typer would pass them on to :func:`serve`; None when the words are more than settings and values.
+    """Parse setting flags without typer, for :func:`serve`. Return None if ``args`` contains anything else.
 
-    The values are as they were written: checking them is the settings table's.
+    Values are returned as written; the settings table validates them later.
     """
     valued = {CONFIG: "config", "-c": "config"} | {flag: name for name, flags in OTHER_FLAGS.items() for flag in flags}
     switches: dict[str, tuple[str, bool]] = {}
@@ -44,9 +44,10 @@ def plain(words: Sequence[str]) -> dict[str, Any] | None:
 
 
 def serve(given: dict[str, Any]) -> int:
-    """Run one node until SIGTERM or Ctrl-C; its exit code. ``config`` names a file of settings, the others are some.
+    """Run one node until SIGTERM or Ctrl-C, and return its exit code.
 
-    Raises ConfigError when a setting is wrong.
+    ``given`` holds the settings from flags, plus the path of a settings file under ``config``. Raises ConfigError for
+    an invalid setting.
     """
     file = given.pop("config", None)
     if file is None:

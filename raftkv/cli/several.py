@@ -1,6 +1,6 @@
-"""Several commands in one call, with nothing between them: ``raftkv cli set a 1 set b 2 get a``.
+"""Splits several commands given without separators, as in ``raftkv cli set a 1 set b 2 get a``.
 
-Only a few everyday commands can be strung together, so that a value whose quotes were forgotten cannot run FLUSHALL.
+Only a few common commands can be chained, so that a value with forgotten quotes cannot run FLUSHALL.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 ARGUMENTS: Final = {
     "set": 2, "get": 1, "del": 1, "exists": 1, "expire": 2, "ttl": 1, "incr": 1, "decr": 1, "info": 0, "ping": 0,
 }  # fmt: skip
-"""So many words after each name are its arguments, whatever they look like."""
+"""Number of required arguments of each chainable command. These are never read as command names."""
 _FURTHER: Final = {
     "set": r"( (nx|xx|get|keepttl|(ex|px|exat|pxat) \S+))*",
     "expire": r"( (nx|xx|gt|lt))*",
@@ -20,11 +20,11 @@ _FURTHER: Final = {
     "exists": ".*",
     "info": ".*",
 }
-"""What may follow those, each word with a space before it."""
+"""Patterns for the optional arguments after the required ones, each preceded by a space."""
 
 
 def is_one(words: Sequence[str]) -> bool:
-    """Whether ``words``, which begin with a name of :data:`ARGUMENTS`, are a whole command as they stand."""
+    """Return whether ``words``, which must start with a name in :data:`ARGUMENTS`, form one complete command."""
     name, given = words[0].lower(), words[1:]
     if name == "ping":
         return len(given) <= 1
@@ -33,7 +33,7 @@ def is_one(words: Sequence[str]) -> bool:
 
 
 def split(words: Sequence[str]) -> list[list[str]] | None:
-    """The commands, each up to the next name after its arguments; None unless all of them are whole."""
+    """Split ``words`` at each command name that is not a required argument. Return None if a command is incomplete."""
     commands: list[list[str]] = []
     owed = 0
     for word in words:

@@ -1,4 +1,4 @@
-"""``raftkv cli``: commands from arguments, from a file, or from a prompt, each with its reply."""
+"""``raftkv cli``: run commands from the arguments, a file or an interactive prompt, and print the replies."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from raftkv.errors import ProtocolError
 _SECRET_LINE: Final = re.compile(
     r"\s*(auth\b|hello\b.*\bauth\b|config\s+set\b.*(pass|secret)|acl\s+setuser\b)", re.IGNORECASE
 )
-"""Lines that stay out of the history, because they hold a password."""
+"""Matches lines that may contain a password and are therefore kept out of the history."""
 
 
 @dataclass(slots=True)
 class Options:
-    """What the user asked for."""
+    """The shell's connection and output options."""
 
     endpoint: Endpoint
     database: str = "0"
@@ -35,19 +35,19 @@ class Options:
 
 
 class Shell:
-    """One connection, made when the first command needs it and again after it was lost."""
+    """Runs commands over one connection, which is opened on first use and reopened after a failure."""
 
     def __init__(self, options: Options, output: BinaryIO) -> None:
         self.options = options
         self.database = options.database
         self.in_transaction = False
         self.failures = 0
-        """Error replies and lost connections so far."""
+        """Number of error replies and lost connections so far."""
         self._output = output
         self._connection: Connection | None = None
 
     def connect(self) -> Connection:
-        """The open connection, or a new one. Raises OSError and RaftKVError."""
+        """Return the open connection, connecting first if necessary. Raises OSError or RaftKVError."""
         if self._connection is None:
             options = self.options
             made = options.endpoint.connect(require_login=False)
@@ -60,14 +60,14 @@ class Shell:
         return self._connection
 
     def close(self) -> None:
-        """Forget the connection; the next command opens another."""
+        """Close the connection. The next command opens a new one."""
         if self._connection is not None:
             self._connection.close()
         self._connection = None
         self.in_transaction = False
 
     def execute(self, words: list[bytes]) -> bool:
-        """Send one command and show what comes back; False after an error reply or a lost connection."""
+        """Send one command and print its reply. Return False after an error reply or a lost connection."""
         try:
             connection = self.connect()
             connection.send(encode(words))
@@ -82,7 +82,7 @@ class Shell:
             self.close()
             self._complain(f"{self.options.endpoint.address}: {getattr(error, 'strerror', None) or error}")
             return False
-        except KeyboardInterrupt:  # the reply may still come: this connection's stream is no use any more
+        except KeyboardInterrupt:  # the reply may still arrive, so the connection cannot be reused
             self.close()
             self._complain("interrupted; the command may have taken effect")
             return False
@@ -97,9 +97,9 @@ class Shell:
         return True
 
     def execute_arguments(self, words: list[str], *, several: bool) -> None:
-        """The words of a call: ``help``, one command, or several up to the first that fails.
+        """Run the command-line arguments: ``help``, one command, or several commands up to the first failure.
 
-        What is valid as one command is one, unless ``several`` says otherwise.
+        Arguments that are valid as a single command are sent as one, unless ``several`` is set.
         """
         if words[0].lower() == "help":
             from raftkv.cli.hints import describe
@@ -118,7 +118,7 @@ class Shell:
                 return
 
     def execute_lines(self, lines: Iterable[str]) -> None:
-        """One command a line; empty lines and ``#`` comments are skipped, errors are shown and counted."""
+        """Run one command per line, skipping blank lines and ``#`` comments. Errors are printed and counted."""
         for number, line in enumerate(lines, 1):
             if not line.strip() or line.lstrip().startswith("#"):
                 continue
@@ -130,7 +130,7 @@ class Shell:
             self.execute(words)
 
     def _follow(self, words: list[bytes]) -> None:
-        """Keep what the prompt shows in step with the connection."""
+        """Track the selected database and the transaction state, which the prompt displays."""
         name = words[0].upper()
         if name == b"SELECT" and not self.in_transaction:
             self.database = words[1].decode(errors="replace")
@@ -151,13 +151,13 @@ class Shell:
 
 
 def history_file() -> Path:
-    """Where the prompt keeps its lines: ``$XDG_STATE_HOME/raftkv/history``."""
+    """Return the path of the prompt's history file, ``$XDG_STATE_HOME/raftkv/history``."""
     state = os.environ.get("XDG_STATE_HOME") or str(Path.home() / ".local" / "state")
     return Path(state) / "raftkv" / "history"
 
 
 def belongs_in_history(line: str) -> bool:
-    """Whether a line holds no secret."""
+    """Return whether a line is free of passwords and may be saved in the history."""
     return _SECRET_LINE.match(line) is None
 
 

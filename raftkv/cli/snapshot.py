@@ -1,4 +1,4 @@
-"""``raftkv snapshot``: looking into snapshots. What is found out is in :mod:`raftkv.offline.snapshot`."""
+"""``raftkv snapshot``: inspect snapshot files. The analysis is in :mod:`raftkv.offline.snapshot`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftkv.cli.wal import EXIT_DAMAGED, AsJson, fail
 from raftkv.errors import RaftKVError
 
 app = typer.Typer(
-    help="Look into a node's snapshots. Nothing is locked or changed; the node may be running.", no_args_is_help=True
+    help="Inspect a node's snapshots. Nothing is locked or changed; the node may be running.", no_args_is_help=True
 )
 
 Anything = Annotated[
@@ -25,7 +25,7 @@ Anything = Annotated[
 
 
 class Form(StrEnum):
-    """What ``dump --format`` takes."""
+    """The values of ``dump --format``."""
 
     JSON = "json"
     RESP = "resp"
@@ -33,7 +33,7 @@ class Form(StrEnum):
 
 @app.command("ls")
 def _ls(path: Anything, as_json: AsJson = False) -> None:
-    """List snapshots by their headers; what follows these is not read."""
+    """List snapshots, reading only their headers."""
     from raftkv.offline.snapshot import listing
 
     try:
@@ -80,9 +80,10 @@ def _number(value: int | None) -> str:
 
 @app.command("info")
 def _info(path: Anything, as_json: AsJson = False) -> None:
-    """What is in a snapshot (of a directory: the newest): members, keys by type and database, the largest, by prefix.
+    """Summarize a snapshot (the newest, if PATH is a directory): members, keys by type, database and prefix, largest
+    keys.
 
-    Bytes are those of keys and values; memory needs more.
+    Sizes count only the bytes of keys and values; memory use is higher.
     """
     from raftkv.offline.snapshot import info
 
@@ -151,10 +152,10 @@ def _members(found: dict[str, Any]) -> str:
 def _dump(
     path: Anything,
     form: Annotated[
-        Form, typer.Option("--format", help="json: one line a key. resp: commands, for `redis-cli --pipe`.")
+        Form, typer.Option("--format", help="json: one line per key. resp: commands, for `redis-cli --pipe`.")
     ] = Form.JSON,
 ) -> None:
-    """All keys of a snapshot (of a directory: the newest), on standard output."""
+    """Write all keys of a snapshot (the newest, if PATH is a directory) to standard output."""
     from raftkv.offline.snapshot import as_json, as_resp, state_of
 
     try:

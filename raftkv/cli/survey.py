@@ -1,4 +1,4 @@
-"""Asks all members of a cluster for their state, in parallel and with a deadline. It writes nothing."""
+"""Queries the state of all cluster members, in parallel and with a deadline. All requests are read-only."""
 
 from __future__ import annotations
 
@@ -17,15 +17,19 @@ from raftkv.config_values import split_address
 from raftkv.errors import RaftKVError
 
 PROBE_S: Final = 2.0
-"""How long a member may take. It exceeds ``health.SILENT_MS``, so that the leader has missed a frozen one by then."""
+"""Timeout for probing one member. It exceeds ``health.SILENT_MS``, so the leader has noticed a frozen member
+by then.
+"""
 RECHECK_S: Final = 3.0
-"""How long an outage must last to count, if no start or election is under way."""
+"""How long an outage must last before it is reported, unless a startup or an election is under way."""
 POLL_S: Final = 0.1
 _FAILURES: Final = (OSError, RaftKVError, ValueError)
 
 
 def check_health(node: Endpoint) -> Health:
-    """Survey the cluster. A start or an election is awaited until the timeout, any other outage only briefly."""
+    """Assess the cluster's health. Wait until the timeout for a startup or an election, and briefly for other
+    outages.
+    """
     deadline = time.monotonic() + node.timeout_s
     settled_at = deadline
     while True:
@@ -95,7 +99,10 @@ def _probe(node: Endpoint, name: str, address: str, first: Report, found: dict[s
 
 
 def _confirm(connection: Connection, own: Report, deadline: float) -> bool | None:
-    """Run a read barrier, and wait until the log is committed. Followers with stalled disks pass only the first."""
+    """Run a read barrier, then wait until the node's log is committed. Return None if the user lacks permission.
+
+    The second check detects followers with stalled disks, which still confirm a read barrier.
+    """
     reply = connection.call("RAFT.TOKEN")
     if isinstance(reply, ErrorText):
         return None if reply.startswith("NOPERM") else False

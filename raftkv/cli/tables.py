@@ -1,4 +1,4 @@
-"""Tables as the commands print them: one row a line, never wrapped to the terminal, nothing interpreted."""
+"""Plain-text tables for command output: one row per line, independent of terminal width, with no markup."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ WIDTH = 200
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]], right: Iterable[str] = ()) -> str:
-    """``right`` are the columns of numbers."""
+    """Format a table. The columns named in ``right`` are right-aligned."""
     shown = Table(box=box.SIMPLE_HEAD, pad_edge=False)
     numbers = set(right)
     for name in columns:

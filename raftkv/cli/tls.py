@@ -1,7 +1,7 @@
-"""How the command line reaches nodes by TLS.
+"""TLS configuration for the command line's connections to nodes.
 
-The choice is kept in the environment, where users may put it themselves and flags only add to it. So it holds for every
-connection of a command, in its threads and child processes too, and no function in between has to pass it on.
+The configuration lives in environment variables, which users may set directly and flags add to. It therefore applies to
+every connection of a command, including those of its threads and child processes, without being passed around.
 """
 
 from __future__ import annotations
@@ -20,13 +20,15 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
 PREFIX: Final = "RAFTKVCLI_"
-"""Names that begin with ``RAFTKV_`` are settings of nodes."""
+"""Prefix of the client's variables. ``RAFTKV_`` is reserved for node settings."""
 _FILES: Final = {"cacert": "ssl_ca_certs", "cert": "ssl_certfile", "key": "ssl_keyfile"}
 _NOTHING: Final = dict.fromkeys(("tls", "insecure", *_FILES), "")
 
 
 def arguments() -> dict[str, Any]:
-    """For our client, and for redis-py. Naming a file asks for TLS, too. Raises ConfigError."""
+    """Return the TLS keyword arguments for raftkv's client or redis-py. Naming a file implies TLS. Raises
+    ConfigError.
+    """
     found = {argument: path for name, argument in _FILES.items() if (path := os.environ.get(PREFIX + name.upper()))}
     if "ssl_keyfile" in found and "ssl_certfile" not in found:
         raise ConfigError("--key needs --cert")
@@ -43,7 +45,7 @@ def _is_on(name: str) -> bool:
 
 
 def context() -> SSLContext | None:
-    """For a socket; None without TLS. Raises ConfigError."""
+    """Return the SSL context for client sockets, or None without TLS. Raises ConfigError."""
     if not (given := arguments()):
         return None
     from raftkv.client.tls import Contexts, TlsOptions
@@ -53,14 +55,14 @@ def context() -> SSLContext | None:
 
 @contextmanager
 def chosen(**options: object) -> Iterator[None]:
-    """Within it these hold, by the names of their flags."""
+    """Apply TLS options, named like their flags, for the duration of the context."""
     with _environment({PREFIX + name.upper(): str(value) for name, value in options.items()}):
         yield
 
 
 @contextmanager
 def own_authority(directory: Path) -> Iterator[None]:
-    """Nodes that are started within it get certificates that are made in ``directory``, and are reached with them."""
+    """Generate a CA and certificates in ``directory``, and use them for nodes and clients started in the context."""
     from raftkv.tls.authority import for_this_machine
 
     domain = SETTINGS["tls_peer_domain"].default

@@ -1,4 +1,4 @@
-"""The TLS options of every command that connects, called as in redis-cli."""
+"""The TLS options shared by all commands that connect to a node, named as in redis-cli."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import typer
 from raftkv.cli import tls
 
 _OPTIONS: Final[dict[str, tuple[bool | str, str]]] = {
-    "tls": (False, "Connect with TLS; each of the options below says so, too."),
-    "cacert": ("", "Authorities to trust, instead of those of the system."),
+    "tls": (False, "Connect with TLS; implied by each of the options below."),
+    "cacert": ("", "CA certificates to trust instead of the system's."),
     "cert": ("", "Certificate of this client."),
     "key": ("", "Its private key."),
     "insecure": (False, "Do not verify the node's certificate."),
@@ -20,11 +20,11 @@ _OPTIONS: Final[dict[str, tuple[bool | str, str]]] = {
 
 
 def connects(command: Callable[..., None]) -> Callable[..., None]:
-    """``command`` with these options besides its own. They hold for all connections that it makes."""
+    """Add the TLS options to ``command``. They apply to every connection that the command makes."""
 
     def call(**given: Any) -> None:
         with tls.chosen(**{name: value for name in _OPTIONS if (value := given.pop(f"tls_{name}"))}):
-            tls.context()  # a file that cannot be used is told once, before anything is done
+            tls.context()  # report an unusable file once, before the command starts
             command(**given)
 
     parameters = [*inspect.signature(command, eval_str=True).parameters.values(), *map(_parameter, _OPTIONS)]

@@ -1,6 +1,6 @@
-"""Where the members of a cluster on one machine live, and the command that starts each as a process.
+"""Ports and directories for the members of a single-machine cluster, and helpers to launch them.
 
-``raftkv dev`` uses the fixed layout of ports below; tests and benchmarks choose free ones.
+``raftkv dev`` uses the fixed port layout; tests and benchmarks choose free ports.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ API_OFFSET: Final = 2_000
 PORT_MAX: Final = 65_535
 NODES_MAX: Final = 9
 FREE_PORTS: Final = range(15_000, 32_000)
-"""Linux gives ports from 32768 on to outgoing connections (net.ipv4.ip_local_port_range)."""
+"""Candidate ports, below Linux's ephemeral range, which starts at 32768 (net.ipv4.ip_local_port_range)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,12 +33,12 @@ class Member:
     """One node of a cluster on this machine."""
 
     number: int
-    """1-based."""
+    """The member's number, starting at 1."""
     client_port: int
     peer_port: int
     http_port: int
     directory: Path
-    """Holds ``data``, ``pid`` and ``log``."""
+    """The directory that holds ``data``, ``pid`` and ``log``."""
 
     @property
     def node_id(self) -> str:
@@ -54,12 +54,12 @@ class Member:
 
     @property
     def data(self) -> Path:
-        """What the node itself writes; a directory of its own, because it refuses one that holds other files."""
+        """The node's data directory. It is a subdirectory because a node refuses a directory with foreign files."""
         return self.directory / "data"
 
     @property
     def log(self) -> Path:
-        """Standard output and error of the process, appended to by every start."""
+        """The file that the process's standard output and error are appended to."""
         return self.directory / "log"
 
     @property
@@ -68,9 +68,10 @@ class Member:
 
 
 def fixed_layout(count: int, port: int, data: Path) -> list[Member]:
-    """Node i (1-based): clients at port+i-1, peers at port+10000+i-1, HTTP at port+1000+i-1, its files in data/node<i>.
+    """Return members with consecutive ports. Raises ConfigError if the count or the ports are out of range.
 
-    Raises ConfigError when the ports do not fit.
+    Node i (1-based) listens for clients at port+i-1, for peers at port+10000+i-1 and for HTTP at port+1000+i-1. Its
+    files are in data/node<i>.
     """
     if not 1 <= count <= NODES_MAX:
         raise ConfigError(f"--nodes is {count}; allowed: 1 to {NODES_MAX}")
@@ -85,9 +86,10 @@ def fixed_layout(count: int, port: int, data: Path) -> list[Member]:
 
 
 def api_ports(members: Sequence[Member], first: int | None) -> dict[int, int]:
-    """Of the HTTP API, by the members' numbers: from ``first`` on, or above the clients' ports; none for ``first`` 0.
+    """Return the HTTP API ports by member number, starting at ``first``. If ``first`` is 0, the API is off.
 
-    A port that is taken is left out, unless it was asked for: then ConfigError is raised.
+    By default the ports are derived from the client ports, and a port in use is omitted. With an explicit ``first``, a
+    port in use raises ConfigError.
     """
     if first == 0:
         return {}
@@ -104,24 +106,24 @@ def api_ports(members: Sequence[Member], first: int | None) -> dict[int, int]:
 
 
 def free_ports(count: int, among: Iterable[int] | None = None) -> list[int]:
-    """Different ports that nobody listens on, below those that the system gives to outgoing connections.
+    """Return distinct free ports outside the ephemeral range.
 
-    A port of that range could be taken by some client between the stop of a node and its next start. ``among`` are
-    different candidates in the order of choice; without it, all in any order.
+    An outgoing connection could take an ephemeral port while a node restarts. ``among`` gives distinct candidates in
+    order of preference; by default all of :data:`FREE_PORTS` are tried in random order.
     """
     candidates = secrets.SystemRandom().sample(FREE_PORTS, len(FREE_PORTS)) if among is None else among
     return list(islice(filter(_is_free, candidates), count))
 
 
 def free_layout(count: int, data: Path, among: Iterable[int] | None = None) -> list[Member]:
-    """Members on ports that are free now, out of those of :func:`free_ports`."""
+    """Return members on currently free ports, chosen by :func:`free_ports`."""
     ports = free_ports(3 * count, among)
     triples = zip(ports[::3], ports[1::3], ports[2::3], strict=True)
     return [Member(number, *triple, data / f"node{number}") for number, triple in enumerate(triples, 1)]
 
 
 def ports_in_use(members: Sequence[Member]) -> list[int]:
-    """Those ports of ``members`` that another process listens on."""
+    """Return the ports of ``members`` that another process is listening on."""
     return [port for member in members for port in member.ports if not _is_free(port)]
 
 
@@ -136,9 +138,7 @@ def _is_free(port: int) -> bool:
 
 
 def server_command(member: Member, members: Sequence[Member], extra: Sequence[str] = ()) -> list[str]:
-    """The words that start ``member`` as ``raftkv server``; ``members`` are those that the
-    cluster begins with, if any.
-    """
+    """Return the ``raftkv server`` command line for ``member``. ``members`` is the initial membership, if any."""
     peers = ",".join(f"{one.node_id}={LOOPBACK}:{one.peer_port}" for one in members)
     return [
         *RAFTKV, "server", "--id", member.node_id,
@@ -151,10 +151,9 @@ def server_command(member: Member, members: Sequence[Member], extra: Sequence[st
 def spawn(
     member: Member, members: Sequence[Member], extra: Sequence[str] = (), env: Mapping[str, str] | None = None
 ) -> subprocess.Popen[bytes]:
-    """Start ``member``, its output appended to its log, its pid written.
+    """Start ``member``, append its output to its log, and write its pid file.
 
-    It gets a process group of its own, so that a Ctrl-C on the terminal reaches only the one who started it and
-    the nodes are stopped in order.
+    The node gets its own process group, so that Ctrl-C reaches only the parent, which can then stop the nodes in order.
     """
     member.directory.mkdir(parents=True, exist_ok=True)
     with member.log.open("ab") as log:
@@ -167,7 +166,7 @@ def spawn(
 
 
 def log_tail(member: Member, *, since: int = 0, lines: int = 15) -> str:
-    """The last lines of a node's log after byte ``since``."""
+    """Return the last lines of a node's log after byte offset ``since``."""
     try:
         with member.log.open("rb") as log:
             log.seek(since)

@@ -1,4 +1,4 @@
-"""``raftkv user``: users with a role and a password. ACL SETUSER can do more."""
+"""``raftkv user``: manage users with a role and a password. Finer rules need ACL SETUSER."""
 
 from __future__ import annotations
 
@@ -18,33 +18,33 @@ from raftkv.errors import RaftKVError
 
 app = typer.Typer(help="Add, remove and list the users of a cluster, and change their passwords.", no_args_is_help=True)
 
-Name = Annotated[str, typer.Argument(metavar="NAME", help="Of the user.", show_default=False)]
-Generate = Annotated[bool, typer.Option("--generate", help="Make a password that cannot be guessed, and print it.")]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the user.", show_default=False)]
+Generate = Annotated[bool, typer.Option("--generate", help="Generate a random password and print it.")]
 
 
-# ------------------------------------------------------------------ what is done
+# ------------------------------------------------------------------ operations
 def add_user(connection: Connection, name: str | bytes, password: str | bytes, role: str | bytes) -> None:
-    """Raises RaftKVError, also when there is one of this name."""
+    """Create a user. Raises RaftKVError on failure, including if the user already exists."""
     if connection.ask("ACL", "GETUSER", os.fsencode(name)) is not None:
         raise RaftKVError(f"there is a user {os.fsdecode(name)} already: change the password, or remove the user first")
     connection.ask("ACL", "SETUSER", os.fsencode(name), "reset", "on", _rule(password), b"role:" + os.fsencode(role))
 
 
 def delete_user(connection: Connection, name: str | bytes) -> None:
-    """Raises RaftKVError, also when there is none of this name."""
+    """Delete a user. Raises RaftKVError on failure, including if the user does not exist."""
     if not connection.ask("ACL", "DELUSER", os.fsencode(name)):
         raise _nobody(name)
 
 
 def set_password(connection: Connection, name: str | bytes, password: str | bytes) -> None:
-    """In the place of all that the user has. Raises RaftKVError."""
+    """Replace all of a user's passwords with ``password``. Raises RaftKVError."""
     if connection.ask("ACL", "GETUSER", os.fsencode(name)) is None:
         raise _nobody(name)
     connection.ask("ACL", "SETUSER", os.fsencode(name), "resetpass", _rule(password))
 
 
 def list_users(connection: Connection) -> list[dict[str, str]]:
-    """Of each: ``name``, ``state`` (on, off), ``passwords`` (how many, or "any") and ``role`` (or the rules)."""
+    """Return each user's ``name``, ``state`` (on, off), ``passwords`` (a count, or "any") and ``role`` (or rules)."""
     from raftkv.access.roles import ROLES
     from raftkv.access.rules import text_of
 
@@ -86,12 +86,15 @@ def _asking(endpoint: Endpoint) -> Iterator[Connection]:
 
 
 def _new_password(connection: Connection, *, generate: bool) -> bytes:
-    """Never from the command line, which others on the machine can read."""
+    """Generate a password, prompt for one, or read one from standard input.
+
+    Passwords are never taken from the command line, which other users of the machine can see.
+    """
     from raftkv.saved_text import Utf8Stream
 
     if generate:
         made: Any = connection.ask("ACL", "GENPASS")
-        print(made.decode())  # first: a change that fails with PARTIAL is made all the same
+        print(made.decode())  # print first: the change takes effect even if it fails with PARTIAL
         return bytes(made)
     if sys.stdin.isatty():
         return os.fsencode(typer.prompt("New password", hide_input=True, confirmation_prompt=True, err=True))
@@ -107,7 +110,7 @@ def _add(
     role: Annotated[str, typer.Option("--role", help="admin, readwrite or readonly.")] = "readwrite",
     generate: Generate = False,
 ) -> None:
-    """Add a user. The new password is asked for, or read from standard input."""
+    """Add a user. The password is prompted for, or read from standard input."""
     with _asking(endpoint) as connection:
         add_user(connection, name, _new_password(connection, generate=generate), role)
         print(f"{name} is added, as {role}", file=sys.stderr)
@@ -118,7 +121,7 @@ def _add(
 @app.command("del")
 @connects
 def _del(endpoint: Endpoint, name: Name) -> None:
-    """Remove a user. The user's connections end, at all nodes."""
+    """Remove a user and close the user's connections on all nodes."""
     with _asking(endpoint) as connection:
         delete_user(connection, name)
     print(f"{name} is removed", file=sys.stderr)
@@ -131,7 +134,7 @@ def _passwd(
     name: Name,
     generate: Generate = False,
 ) -> None:
-    """Replace a user's passwords by one that is asked for, or read from standard input. Open connections stay."""
+    """Replace a user's passwords with a new one, prompted for or read from standard input. Connections stay open."""
     with _asking(endpoint) as connection:
         set_password(connection, name, _new_password(connection, generate=generate))
     print(f"{name} has a new password", file=sys.stderr)
@@ -141,7 +144,7 @@ def _passwd(
 @connects
 def _ls(
     endpoint: Endpoint,
-    as_json: Annotated[bool, typer.Option("--json", help="Answer with JSON.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
     """List the users, with their roles or rules."""
     from raftkv.cli.tables import table

@@ -1,7 +1,7 @@
-"""The verbs of ``raftkv ctl``, which are those of ``bolt-ctl``: what each takes, and how its words are read.
+"""The syntax and parser of the ``raftkv ctl`` verbs, which match those of ``bolt-ctl``.
 
-They are no part of ``raftkv cli``, where the same words mean something else: there ``del k 2`` deletes two keys, and
-``lpop k 2`` takes two elements. Here both work on database 2.
+They are separate from ``raftkv cli`` because the same arguments mean something else there. In ``cli``, ``del k 2``
+deletes two keys and ``lpop k 2`` pops two elements; in ``ctl`` both operate on database 2.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ VERBS: Final = {verb: syntax for verbs, syntax in SYNTAX.items() for verb in ver
 
 
 class Call(NamedTuple):
-    """What was asked for."""
+    """A parsed ``ctl`` invocation."""
 
     verb: str
     arguments: list[str]
@@ -39,7 +39,7 @@ class Call(NamedTuple):
 
 
 def read(words: Sequence[str], database: str) -> Call:
-    """``database`` stands unless the words name one. Raises ConfigError that says what the verb takes."""
+    """Parse a verb and its arguments; ``database`` is the default. Raises ConfigError with the verb's usage."""
     verb, given = words[0].lower(), list(words[1:])
     if verb not in VERBS:
         close = "".join(f" did you mean {one}?" for one in difflib.get_close_matches(verb, VERBS, n=1))
@@ -53,7 +53,7 @@ def read(words: Sequence[str], database: str) -> Call:
             database, given = given[-1], given[:-2]
         elif "..." not in syntax:
             database = given.pop()
-    # Among any number of keys, a misplaced --db would be a key, and the command would go to the wrong database.
+    # In a variable-length key list, a misplaced --db would be read as a key and the wrong database would be used.
     misplaced = any(word.partition("=")[0] == "--db" for word in given)
     if not (len(given) >= needed and not misplaced if "..." in syntax else len(given) == needed):
         raise ConfigError(f"usage: raftkv ctl [OPTIONS] {verb} {syntax}".rstrip())

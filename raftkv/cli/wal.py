@@ -1,4 +1,4 @@
-"""``raftkv wal``: looking into a log, also while its node runs. What is found out is in :mod:`raftkv.offline.wal`."""
+"""``raftkv wal``: inspect a write-ahead log, even while its node runs. The analysis is in :mod:`raftkv.offline.wal`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ EXIT_CANNOT: Final = 2
 """There is no log, or it cannot be read."""
 
 app = typer.Typer(
-    help="Look into a node's log. Nothing is locked or changed; the node may be running.", no_args_is_help=True
+    help="Inspect a node's log. Nothing is locked or changed; the node may be running.", no_args_is_help=True
 )
 
 Directory = Annotated[
@@ -27,7 +27,7 @@ AsJson = Annotated[bool, typer.Option("--json", help="JSON instead of a table.")
 
 
 def fail(command: str, error: RaftKVError) -> NoReturn:
-    """Say why nothing could be looked at."""
+    """Print ``error`` and exit with :data:`EXIT_ERROR`."""
     print(f"raftkv {command}: {error.message}", file=sys.stderr)
     raise typer.Exit(EXIT_CANNOT) from None
 
@@ -43,7 +43,7 @@ def _listing(path: Path) -> dict[str, Any]:
 
 @app.command("ls")
 def _ls(directory: Directory, as_json: AsJson = False) -> None:
-    """The segments, and the state that the log as a whole is in."""
+    """List the log's segments and show its overall state."""
     found = _listing(directory)
     if as_json:
         print(json.dumps(found))
@@ -104,7 +104,7 @@ def _dump(
     ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="One line of JSON for each record.")] = False,
 ) -> None:
-    """The records one by one, oldest first: where each lies, and what it says."""
+    """Print every record with its location and content, oldest first."""
     from raftkv.offline.wal import dumped
 
     if not as_json:

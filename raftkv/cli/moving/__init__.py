@@ -1,1 +1,1 @@
-"""Moving between a running Redis and a cluster: ``raftkv import redis://...`` and ``raftkv export``."""
+"""Live migration between Redis and a running cluster: ``raftkv import`` and ``raftkv export``."""

@@ -1,4 +1,4 @@
-"""``raftkv import redis://...`` without ``--follow``: one RDB file from the server, or from each master of its cluster."""
+"""Fetches RDB files for a one-time ``raftkv import redis://...``: one per server, or per Redis Cluster master."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftkv.offline.importing import ShardFile
 
 @contextmanager
 def copies_of(remote: Remote) -> Iterator[list[ShardFile]]:
-    """Temporary files that together hold all keys. Raises RaftKVError."""
+    """Yield temporary RDB files that together hold all keys of ``remote``. Raises RaftKVError."""
     view = view_from(remote)
     with ExitStack() as files:
         if view is None:
@@ -24,7 +24,7 @@ def copies_of(remote: Remote) -> Iterator[list[ShardFile]]:
         view = newest([view])
         _require_stable(view)
         copies = [ShardFile(_fetch(node.remote, files), node.owns) for node in view.masters]
-        _require_stable(view)  # a key that moved between two copies would be in neither
+        _require_stable(view)  # a key that migrated between two fetches could be in neither file
         yield copies
 
 

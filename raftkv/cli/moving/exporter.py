@@ -1,4 +1,7 @@
-"""A cluster's data as of one moment, to an RDB file or a running Redis. A node writes it as it does for a replica."""
+"""Exports a point-in-time copy of a cluster's data to an RDB file or a running Redis.
+
+The data comes from a node's SYNC command, as it would for a Redis replica.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from raftkv.store.rebuild import Piece, commands
 
 
 def _fetch(node: Connection, file: IO[bytes]) -> int:
-    """How many bytes. The node sends the mark at their end only if all went well."""
+    """Download an RDB into ``file`` and return its size. The node sends the EOF marker only on success."""
     node.ask("REPLCONF", "capa", "eof", "rdb-only", 1)
     node.send(encode_command([b"SYNC"]))
     size = sum(map(file.write, Inflow(node.receive).file()))
@@ -32,7 +35,9 @@ def _fetch(node: Connection, file: IO[bytes]) -> int:
 
 
 def to_file(node: Connection, path: Path) -> dict[str, Any]:
-    """``path`` is replaced only by a whole file, which its owner alone may read. Raises RaftKVError, OSError."""
+    """Export to ``path``, replacing it atomically with a file only its owner can read. Raises RaftKVError or
+    OSError.
+    """
     path = path.resolve()
     if not path.parent.is_dir() or (path.exists() and not path.is_file()):
         raise RaftKVError(f"cannot write {path}: name a plain file in a directory that exists")
@@ -52,7 +57,7 @@ def to_file(node: Connection, path: Path) -> dict[str, Any]:
 
 
 def to_redis(node: Connection, remote: Remote, databases: Mapping[int, int] | None) -> dict[str, Any]:
-    """Keys of the same name are replaced. Raises RaftKVError, OSError."""
+    """Export to a running Redis, replacing keys of the same name. Raises RaftKVError or OSError."""
     view = view_from(remote)
     if view is not None and list(view.layout) != [view.myself]:
         raise RaftKVError(
@@ -68,8 +73,8 @@ def to_redis(node: Connection, remote: Remote, databases: Mapping[int, int] | No
                 _send(connection, _commands(Import(stream=file, databases=databases), counts))
         except RaftKVError as error:
             raise RaftKVError(
-                f"{error.message}\nRedis may have a part of the keys. Mend the cause and run the same command again: keys "
-                "are replaced, not doubled."
+                f"{error.message}\nRedis may have a part of the keys. Fix the cause and run the same command again: keys "
+                "are replaced, not duplicated."
             ) from error
     return {"to": remote.name, "bytes": size, "keys": counts.keys.total(), "libraries": counts.libraries}
 
@@ -93,7 +98,7 @@ def _send(connection: Any, todo: Iterator[Argv]) -> None:
         batch, count = bytearray(), 0
         for count, words in enumerate(todo, 1):
             batch += encode_command(words)
-            # Were SELECT refused in the middle of a batch, the rest would replace the keys of another database.
+            # End the batch at SELECT: if it failed mid-batch, the rest would overwrite the keys of another database.
             if words[0] == b"SELECT" or count >= BATCH_COMMANDS or len(batch) >= BATCH_BYTES:
                 break
         if not count:

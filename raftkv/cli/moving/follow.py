@@ -1,9 +1,9 @@
-"""``raftkv import --follow``: a replica of a Redis that writes into a cluster, until it is told to end.
+"""``raftkv import --follow``: acts as a Redis replica and writes the replicated changes to a cluster until stopped.
 
-Redis --link.py--> shard.py, with its offline/mirror.py --target.py--> cluster
+Redis --link.py--> shard.py, with its in-memory mirror --target.py--> cluster
 
-A standalone Redis is one shard. A Redis Cluster has one for each master, and the cluster receives the union of their
-mirrors: a flush or a new copy of one shard cannot touch the keys of another, and a key may move between them.
+A standalone Redis is one shard. A Redis Cluster has one shard per master, and the cluster receives the union of their
+mirrors, so a flush or a full sync of one shard cannot touch the keys of another, and a key may migrate between shards.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ from raftkv.errors import RaftKVError
 from raftkv.offline.mirror import LIBRARIES, Batch, Mirror, MirrorUnion
 
 COPY_KEYS: Final = 1000
-"""Of a copy, in one transaction."""
+"""Keys per transaction when writing a full sync."""
 SOON_MS: Final = 2000
-"""A batch that takes longer to be committed may have to be written again."""
+"""Expected upper bound on a batch's commit time. A batch that takes longer may have to be rewritten."""
 ASK_S: Final = 0.25
-"""How often Redis is asked how far it is."""
+"""Interval between polls of Redis's replication offset."""
 IDLE_S: Final = 1.0
-"""An import with nothing to write makes sure so often that the cluster is there, and that nobody has taken over."""
+"""Interval at which an idle import checks that the cluster is reachable and that no other import has taken over."""
 RECONNECT_S: Final = 0.25
 ENDING_S: Final = 10.0
-"""After Ctrl-C, what Redis had by then is waited for so long."""
+"""How long to keep catching up with Redis after Ctrl-C."""
 EXIT_BEHIND: Final = 3
 
 
 class Display:
-    """A line for each new state, and now and then within one; on a terminal that one is written over."""
+    """Prints a status line on each state change and periodic updates in between, in place on a terminal."""
 
     def __init__(self, *, as_json: bool) -> None:
         self._as_json = as_json
@@ -52,7 +52,7 @@ class Display:
         self._state, self._shown_at = "", 0.0
 
     def show(self, state: str, text: str, **figures: object) -> None:
-        """``figures`` are for JSON alone."""
+        """Print the status if it is due. ``figures`` appear only in JSON output."""
         now, same = time.monotonic(), state == self._state
         if same and now - self._shown_at < (ASK_S if self._terminal else 5.0):
             return
@@ -62,7 +62,7 @@ class Display:
 
 
 class Follower:
-    """One run. Raises ValueError for databases that cannot be followed, and RaftKVError."""
+    """One run of a continuous import. Raises ValueError for an invalid database mapping, and RaftKVError."""
 
     def __init__(
         self,
@@ -88,13 +88,13 @@ class Follower:
         self._target = Target(sender.client, name, self._wait_for_cluster, aliases)
         self._union = MirrorUnion()
         self._unwritten: set[Mirror] = set()
-        """Mirrors that were replaced by a new copy or dropped, which the cluster does not reflect yet."""
+        """Mirrors that were replaced by a full sync or dropped, and that the cluster does not reflect yet."""
         self._copies = self._changes = 0
         self._streaming = False
         self._told_to_end_at: float | None = None
 
     def run(self) -> int:
-        """Until SIGINT or SIGTERM; the exit code."""
+        """Follow Redis until SIGINT or SIGTERM, and return the exit code."""
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, self._on_signal)
         try:
@@ -106,7 +106,7 @@ class Follower:
             if not self._copies:
                 raise
             raise RaftKVError(
-                f"{error.message}\nThe cluster follows no more. Mend the cause and run the same command again."
+                f"{error.message}\nThe cluster is no longer following Redis. Fix the cause and run the same command again."
             ) from error
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
@@ -125,7 +125,7 @@ class Follower:
         return 0 if complete else EXIT_BEHIND
 
     def _on_signal(self, *_: object) -> None:
-        """To end at any point does no harm: the next run begins with a copy."""
+        """Begin a graceful stop, or abort. Aborting is always safe, because the next run starts with a full sync."""
         if self._told_to_end_at is not None or not self._streaming:
             raise KeyboardInterrupt
         self._told_to_end_at = time.monotonic()
@@ -139,7 +139,7 @@ class Follower:
         return {"keys": self._union.size, "changes": self._changes, "copies": self._copies}
 
     def _follow(self) -> bool:
-        """Link after link. Whether Redis was quiet at the end."""
+        """Replicate until stopped, reconnecting after link failures. Return whether Redis was idle at the end."""
         self._show("connecting", f"waiting for a copy from Redis at {self._remote.name}")
         while True:
             try:
@@ -152,9 +152,9 @@ class Follower:
                 self._show("reconnecting", error.message)
                 time.sleep(RECONNECT_S)
 
-    # ------------------------------------------------------------ links and copies
+    # ------------------------------------------------------------ links and full syncs
     def _connect(self) -> None:
-        """Link every shard. Nothing is written before all copies have been read."""
+        """Connect every shard. Nothing is written to the cluster until all full syncs have been read."""
         if self._view is not None:
             self._view = rediscover(self._view)
             self._assign(self._view.masters)
@@ -168,7 +168,7 @@ class Follower:
             self._write_copies()
 
     def _assign(self, masters: list[Node]) -> None:
-        """Have one shard for each master. A promoted replica takes over its master's, and so continues its stream."""
+        """Keep one shard per master. A promoted replica inherits its former master's shard and continues the stream."""
         by_id = {shard.node.id: shard for shard in self._shards if shard.node is not None}
         kept = {node.id: by_id.pop(node.id) for node in masters if node.id in by_id}
         former = list(by_id.values())
@@ -189,7 +189,7 @@ class Follower:
         self._show("receiving", text if self._view is None else f"a copy of the master {shard.remote.name}")
 
     def _warn_of_min_replicas(self) -> None:
-        """Redis counts every replica that keeps its link alive, whatever offset it acknowledges."""
+        """Warn that the import counts towards min-replicas-to-write, whatever offset it acknowledges."""
         for shard in self._shards:
             if "min_slaves_good_slaves" in shard.info:
                 print(
@@ -228,7 +228,7 @@ class Follower:
                 idle = not sum(self._apply(shard, wait_s) for shard in self._shards)
                 if (now := time.monotonic()) - asked_at >= ASK_S:
                     asked_at, obstacle = now, self._measure()
-                    # Only now is it known that no key has begun to move in what was applied.
+                    # Check only after measuring, which shows that no slot migration began in the applied changes.
                     if not obstacle and self._has_caught_up():
                         return self._is_safe()
                 if obstacle:
@@ -240,7 +240,7 @@ class Follower:
             raise
 
     def _drain_broken_links(self) -> None:
-        """Apply what arrived before the break: Redis may never be able to send it again."""
+        """Apply the data received before a link broke, because Redis may be unable to send it again."""
         for shard in self._shards:
             if shard.link is not None and shard.link.error is not None:
                 with suppress(LinkError):
@@ -249,7 +249,7 @@ class Follower:
                 shard.disconnect()
 
     def _apply(self, shard: Shard, wait_s: float) -> bool:
-        """Whether anything had arrived."""
+        """Apply one batch from ``shard`` to its mirror and to the cluster. Return whether any data had arrived."""
         batch = Batch(self._target.now_ms + SOON_MS)
         arrived = shard.receive(batch, wait_s)
         self._union.reconcile(shard.mirror, batch)
@@ -260,7 +260,7 @@ class Follower:
         return arrived
 
     def _measure(self) -> str:
-        """Ask every server how far it is. Returns why the answers prove nothing, if so."""
+        """Poll every server's offset. Return the reason why the offsets are inconclusive, or an empty string."""
         obstacles = [shard.measure() for shard in self._shards]
         if self._view is not None:
             obstacles.append(self._check_layout(self._view))
@@ -271,7 +271,9 @@ class Follower:
         return obstacle
 
     def _check_layout(self, before: View) -> str:
-        """Raises LinkError when other masters have to be followed."""
+        """Refresh the Redis Cluster layout, and return why it is unstable, if so. Raises LinkError if the masters
+        changed.
+        """
         views = [shard.view() for shard in self._shards]
         self._view = newest(views)
         if self._view.layout.keys() != before.layout.keys():
@@ -284,7 +286,7 @@ class Follower:
         return ""
 
     def _has_caught_up(self) -> bool:
-        """Whether the import was asked to end, and the cluster has all that Redis had then."""
+        """Return whether a stop was requested and the cluster has everything that Redis had at that time."""
         ended_at = self._told_to_end_at
         return ended_at is not None and all(shard.lag.complete_at >= ended_at for shard in self._shards)
 

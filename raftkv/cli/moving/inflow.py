@@ -1,4 +1,4 @@
-"""What a master sends after PSYNC, be it Redis or a node: lines, and an RDB file in one of two frames."""
+"""Parses a master's response to SYNC or PSYNC: status lines, then a length-prefixed or EOF-delimited RDB file."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ _MARKED: Final = b"$EOF:"
 
 
 class Inflow:
-    """``receive`` gives the next bytes, at least one, or raises."""
+    """Reads a sync response from ``receive``, which must return at least one byte or raise."""
 
     def __init__(self, receive: Callable[[], bytes]) -> None:
         self._receive = receive
         self.rest = b""
-        """Received, and not taken yet."""
+        """Bytes received but not yet consumed."""
 
     def line(self) -> bytes:
-        """The next one that is not empty: a master that prepares a copy sends empty ones to show that it lives."""
+        """Return the next non-empty line. A master sends empty lines as keepalives while it prepares the RDB."""
         while True:
             line, end, rest = self.rest.lstrip(b"\n").partition(b"\r\n")
             if end:
@@ -31,7 +31,7 @@ class Inflow:
             self.rest = line + self._receive()
 
     def file(self) -> Iterator[bytes]:
-        """The copy: its size comes first, or a mark that ends it."""
+        """Yield the RDB file in chunks. The file is either length-prefixed or terminated by an EOF marker."""
         head = self.line()
         if head.startswith(_MARKED) and head != _MARKED:
             mark = head.removeprefix(_MARKED)

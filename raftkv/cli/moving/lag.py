@@ -1,4 +1,4 @@
-"""How far the cluster is behind, by Redis' own account: a silent stream alone could be a broken link."""
+"""Measures an import's lag against the offsets that Redis reports, since a silent stream may just be a broken link."""
 
 from __future__ import annotations
 
@@ -6,28 +6,28 @@ from collections import deque
 from typing import Final
 
 QUIET_S: Final = 2.0
-"""For so long Redis must have taken no write before switching over is called safe."""
+"""How long Redis must have been free of writes before a switchover is reported as safe."""
 MARKS_MAX: Final = 100_000
-"""With more the oldest go, and a lag of many hours is shown too small."""
+"""Maximum number of offset samples. Older samples are dropped, so a lag of many hours is underreported."""
 
 
 class Lag:
-    """Of one link. Times are monotonic seconds."""
+    """The replication lag of one link. Times are monotonic seconds."""
 
     def __init__(self, now: float, offset: int) -> None:
         self._marks: deque[tuple[float, int]] = deque(maxlen=MARKS_MAX)
-        """When Redis was asked, and its offset, of those that the cluster has not reached."""
+        """The (poll time, Redis offset) samples that the cluster has not reached yet."""
         self._offset = offset
         self._wrote_at = now
         self.complete_at = -1.0
-        """The cluster has all that Redis had at this time."""
+        """The latest time as of which the cluster is known to have all of Redis's data."""
 
     def mark(self, asked_at: float, offset: int) -> None:
-        """Redis has said how far it is."""
+        """Record the offset that Redis reported when polled at ``asked_at``."""
         self._marks.append((asked_at, offset))
 
     def committed(self, now: float, offset: int, *, wrote: bool) -> None:
-        """The cluster has the stream up to ``offset``."""
+        """Record that the cluster has committed the stream up to ``offset``."""
         self._offset = offset
         if wrote:
             self._wrote_at = now
@@ -39,9 +39,9 @@ class Lag:
         return self._marks[-1][1] - self._offset if self._marks else 0
 
     def behind_s(self, now: float) -> float:
-        """The oldest change that is missing is at least so old."""
+        """Return a lower bound on the age of the oldest change that the cluster lacks."""
         return now - self._marks[0][0] if self._marks else 0.0
 
     def is_safe(self, now: float) -> bool:
-        """Whether the writers seem to have stopped, and the cluster had everything a moment ago."""
+        """Return whether writes to Redis seem to have stopped and the cluster was recently caught up."""
         return self.complete_at - self._wrote_at >= QUIET_S and now - self.complete_at < QUIET_S / 2

@@ -1,11 +1,11 @@
-"""The link of a replica to a Redis: PSYNC, the copy, then the stream of commands.
+"""A replication link to a Redis master: PSYNC, the full sync, then the command stream.
 
-Redis drops a replica that is silent, or for which too much piles up. So after the copy a thread takes what comes and
-acknowledges, however long the cluster keeps the rest of the program.
+Redis disconnects a replica that is silent or whose output buffer grows too large. After the full sync, a background
+thread therefore keeps receiving and acknowledging, however long the main thread waits for the cluster.
 
 The acknowledged offset is deliberately not the true one. FAILOVER promotes the first replica whose offset equals the
-master's, and WAIT counts replicas as copies that could be promoted; an import is neither. It also announces no listening
-port, so Sentinel cannot reach it and never selects it.
+master's, and WAIT counts replicas as copies that could be promoted; an import is neither. The link also announces no
+listening port, so Sentinel cannot reach it and never selects it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from raftkv.protocol.parser import RequestParser
 
 RECEIVE_BYTES: Final = 64 * 1024
 WAITING_BYTES_MAX: Final = 1 << 30
-"""Of the stream, in memory; then it piles up in Redis, until that ends the link."""
+"""Limit on stream bytes buffered in memory. Beyond it, data accumulates in Redis until Redis drops the link."""
 BATCH_BYTES: Final = 128 * 1024
 POLL_S: Final = 0.05
 ACKNOWLEDGE_S: Final = 0.5
@@ -43,32 +43,32 @@ _WHOLE_SLOTS: Final = frozenset({b"CLUSTER", b"TRIMSLOTS", b"SFLUSH"})
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """A point of the stream, never inside a transaction. The default asks for a copy."""
+    """A position in the replication stream, never inside a transaction. The default requests a full sync."""
 
     history: str = "?"
     """Redis' replication id."""
     offset: int = -2
     database: int = 0
-    """Selected there; a stream that is continued does not say it again."""
+    """The database selected at this position. A partial resync does not repeat the SELECT."""
 
 
 class Stream:
-    """Bytes to commands. Those of a transaction come together, when its end is there."""
+    """Parses the replication stream into commands. A transaction's commands are returned together once EXEC arrives."""
 
     def __init__(self, position: Position) -> None:
         self.position = position
-        """After all that was given out."""
+        """The position after the last command returned."""
         self.setslot_offset = 0
-        """After the last CLUSTER SETSLOT, which Valkey refuses unless all replicas acknowledge it."""
+        """The offset after the last CLUSTER SETSLOT, which Valkey rejects unless all replicas acknowledge it."""
         self.has_sentinel = False
-        """Whether a Sentinel's hello message has passed."""
+        """Whether a Sentinel hello message has appeared in the stream."""
         self._offset, self._database = position.offset, position.database
         self._parser = RequestParser()
         self._queued: list[Step] = []
         self._in_transaction = False
 
     def feed(self, data: bytes) -> list[Step]:
-        """Raises RaftKVError."""
+        """Parse ``data`` and return the completed data commands with their databases. Raises RaftKVError."""
         steps: list[Step] = []
         reached = self.position.offset, self.position.database
         for argv in self._parser.feed(data):
@@ -99,7 +99,7 @@ class Stream:
 
 
 class Link:
-    """Made by :func:`linked`. Its methods raise LinkError when it has broken."""
+    """A replication link, created by :func:`open_link`. Methods raise LinkError once the link has broken."""
 
     def __init__(self, name: str, connected: socket.socket, position: Position, acknowledged: int) -> None:
         self._name, self._socket = name, connected
@@ -107,7 +107,7 @@ class Link:
         self._arrived: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._arrived_bytes = self._taken_bytes = 0
         self.error: LinkError | None = None
-        """Why nothing more will arrive."""
+        """The error that broke the link, if any."""
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._pump, daemon=True)
         self.acknowledged = acknowledged
@@ -116,7 +116,7 @@ class Link:
         self._send(psync, *([self._acknowledgement()] if acknowledged else []))
         answer = self._inflow.line().decode(errors="replace")
         self.continues = answer.startswith("+CONTINUE")
-        """From the position that was asked for; else a copy comes first."""
+        """Whether Redis granted a partial resync from the requested position. Otherwise a full sync comes first."""
         match answer.split():
             case ["+CONTINUE", *renamed]:
                 position = Position(renamed[0] if renamed else position.history, position.offset, position.database)
@@ -125,7 +125,7 @@ class Link:
             case _:
                 raise _refused(name, answer.removeprefix("-"))
         self.position = position
-        """Where the stream begins."""
+        """The position at which the command stream begins."""
 
     def _acknowledgement(self) -> list[bytes]:
         return [b"REPLCONF", b"ACK", b"%d" % self.acknowledged]
@@ -147,14 +147,14 @@ class Link:
 
     @contextmanager
     def copy(self) -> Iterator[IO[bytes]]:
-        """The RDB, in a temporary file: Redis is rid of it as soon as the network allows."""
+        """Download the RDB into a temporary file, so that Redis finishes sending as fast as the network allows."""
         with tempfile.NamedTemporaryFile(prefix="raftkv-import-", suffix=".rdb") as file:
             file.writelines(self._inflow.file())
             file.seek(0)
             yield file
 
     def listen(self) -> None:
-        """From now on the stream comes."""
+        """Start the thread that receives the command stream."""
         self._socket.settimeout(POLL_S)
         self._put(self._inflow.rest)
         self._thread.start()
@@ -182,7 +182,10 @@ class Link:
                     return
 
     def take(self, wait_s: float) -> bytes:
-        """About a batch of the stream; nothing if nothing comes in ``wait_s``. What came before a break is not lost."""
+        """Return about one batch of stream bytes, or nothing if none arrive within ``wait_s``.
+
+        Data received before the link broke is returned before the error is raised.
+        """
         error, data = self.error, bytearray()
         with suppress(queue.Empty):
             while len(data) < BATCH_BYTES:
@@ -193,7 +196,7 @@ class Link:
         return bytes(data)
 
     def close(self, error: LinkError | None = None) -> None:
-        """End the thread. :meth:`take` raises ``error`` once it has returned everything that had arrived."""
+        """Stop the thread. :meth:`take` raises ``error`` once it has returned all buffered data."""
         self._ending.set()
         if self._thread.is_alive():
             self._thread.join()
@@ -212,13 +215,13 @@ def _refused(name: str, answer: str) -> RaftKVError:
 
 @contextmanager
 def linked(remote: Remote, position: Position, *, copy_only: bool = False) -> Iterator[Link]:
-    """Ask for what follows ``position``. Raises RaftKVError."""
+    """Open a replication link that requests the stream after ``position``. Raises RaftKVError."""
     with remote.connection() as connection:
         try:
             ask(connection, "REPLCONF", "capa", "eof", "capa", "psync2")
         except redis.ResponseError as error:
             raise _refused(remote.name, str(error)) from None
-        with suppress(redis.ResponseError):  # only Valkey asks; it hangs up on older replicas if a field has a deadline
+        with suppress(redis.ResponseError):  # for Valkey, which drops older replicas if a hash field has a TTL
             ask(connection, "REPLCONF", "version", "9.0.0")
         if copy_only:
             with suppress(redis.ResponseError):  # before Redis 6.2
@@ -227,7 +230,7 @@ def linked(remote: Remote, position: Position, *, copy_only: bool = False) -> It
         offset = None
         with suppress(redis.ResponseError):
             offset = info_of(connection).get("master_repl_offset")
-        raw = connection._sock  # what follows is no RESP, and redis-py has no other way
+        raw = connection._sock  # the rest is not RESP, and redis-py has no public access to the socket
         link = Link(remote.name, raw, position, acknowledged=int(offset == "0"))
         try:
             yield link

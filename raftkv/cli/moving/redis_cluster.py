@@ -43,7 +43,10 @@ class View:
 
     @classmethod
     def parse(cls, text: str, asked: Remote) -> View:
-        """Raises ValueError. The node that was ``asked`` keeps that address, whichever it announces."""
+        """Parse CLUSTER NODES output. The ``queried`` node keeps its known address, whatever it announces.
+
+        Raises ValueError.
+        """
         myself, nodes, epoch, open_slots = "", [], 0, []
         for line in text.splitlines():
             node_id, address, flags, _master, _ping, _pong, node_epoch, _link, *slots = line.split()
@@ -61,7 +64,7 @@ class View:
 
     @property
     def masters(self) -> list[Node]:
-        """The nodes that own slots, by their first slot."""
+        """The nodes that own slots, sorted by first slot."""
         return sorted((node for node in self.nodes if node.slots), key=lambda node: node.slots[0].start)
 
     @property
@@ -75,7 +78,9 @@ class View:
 
 
 def read_view(connection: Any, remote: Remote, node_id: str | None = None) -> View:
-    """Raises LinkError if another node than ``node_id`` answers: addresses are reused, also by other clusters."""
+    """Read one node's view. Raises LinkError if the node is not ``node_id``: addresses are reused, even across
+    clusters.
+    """
     try:
         view = View.parse(ask(connection, "CLUSTER", "NODES").decode(errors="replace"), remote)
     except (redis.exceptions.NoPermissionError, ValueError) as error:
@@ -89,7 +94,7 @@ def read_view(connection: Any, remote: Remote, node_id: str | None = None) -> Vi
 
 
 def view_from(remote: Remote) -> View | None:
-    """The cluster that ``remote`` belongs to; None if it is a standalone server. Raises RaftKVError."""
+    """Return the view of the Redis Cluster that ``remote`` belongs to, or None if standalone. Raises RaftKVError."""
     with remote.connection() as connection:
         try:
             info = info_of(connection)
@@ -101,7 +106,7 @@ def view_from(remote: Remote) -> View | None:
 
 
 def views_of(nodes: Iterable[Node]) -> list[View]:
-    """The view of each of these nodes. Raises RaftKVError."""
+    """Return each node's view of the cluster. Raises RaftKVError."""
     views = []
     for node in nodes:
         with node.remote.connection() as connection:
@@ -110,7 +115,7 @@ def views_of(nodes: Iterable[Node]) -> list[View]:
 
 
 def newest(views: Sequence[View]) -> View:
-    """The latest view that covers all slots. Raises LinkError if there is none.
+    """Return the latest view that covers all slots. Raises LinkError if there is none.
 
     A node that was removed or reset sees no masters, which must not be mistaken for a cluster without keys.
     """
@@ -121,7 +126,7 @@ def newest(views: Sequence[View]) -> View:
 
 
 def rediscover(known: View) -> View:
-    """The latest view among the nodes of ``known`` that answer. Raises LinkError."""
+    """Return the latest view among the reachable nodes of ``known``. Raises LinkError."""
     views, errors = [], []
     for node in known.nodes:
         try:
@@ -134,7 +139,7 @@ def rediscover(known: View) -> View:
 
 
 def instability(expected: View, views: Sequence[View]) -> str:
-    """Why keys may be on their way between masters, given the views of all masters; empty if they are not."""
+    """Given the views of all masters, return why keys may be migrating between masters, or an empty string."""
     if moving := [slot for view in views for slot in view.open_slots]:
         return f"slot {min(moving)} of the Redis Cluster is being migrated"
     if any((view.layout, view.epoch) != (expected.layout, expected.epoch) for view in views):

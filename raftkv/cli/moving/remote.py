@@ -1,4 +1,4 @@
-"""A Redis server, named by a URL. redis-py reads the URL and logs in."""
+"""Connections to a Redis server given by URL. redis-py parses the URL and authenticates."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftkv.tls.files import Pem, present, trust
 
 CONNECT_S: Final = 5.0
 SILENCE_S: Final = 60.0
-"""A link is given up after so long without a byte, as by Redis' own replicas; a master pings every ten seconds."""
+"""Read timeout of a link, the same as for Redis's own replicas. A master pings every ten seconds."""
 _PLAIN: Final = frozenset({"host", "port", "username", "password", "db"})
 _TLS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_check_hostname")
 _FORM: Final = (
@@ -30,11 +30,11 @@ _NOT_NOW: Final = ("NOMASTERLINK", "LOADING", "BUSY ", "TRYAGAIN")
 
 
 class LinkError(RaftKVError):
-    """Redis cannot be reached, or is not ready; that may pass."""
+    """A possibly transient failure: Redis is unreachable or not ready."""
 
 
 class _TlsConnection(redis.Connection):
-    """Takes a finished context, so that PEM files are read as everywhere else in raftkv."""
+    """A redis-py connection with a prebuilt TLS context, so that PEM files are read as elsewhere in raftkv."""
 
     def __init__(self, context: ssl.SSLContext, **options: Any) -> None:
         super().__init__(**options)  # type: ignore[no-untyped-call]  # redis-py does not annotate it
@@ -59,7 +59,10 @@ def _tls_context(options: dict[str, Any]) -> ssl.SSLContext:
 
 
 class Remote:
-    """Raises ValueError for a URL that is none, and ConfigError for its TLS files. No message shows the password."""
+    """The address and credentials of a Redis server. Error messages never include the password.
+
+    Raises ValueError for an invalid URL, and ConfigError for invalid TLS files.
+    """
 
     def __init__(self, url: str, password: str = "") -> None:
         try:
@@ -76,14 +79,17 @@ class Remote:
         self.name = f"{options['host']}:{options.get('port', 6379)}"
 
     def sibling(self, ip: str, port: int, hostname: str = "") -> Remote:
-        """Another node of the same Redis Cluster, with the same login. TLS prefers the name, which certificates carry."""
+        """Return another node of the same Redis Cluster, with the same credentials.
+
+        With TLS the hostname is preferred to the IP address, because certificates carry hostnames.
+        """
         host = hostname if hostname and self._context else ip
         other = copy.copy(self)
         other._options, other.name = {**self._options, "host": host, "port": port}, f"{host}:{port}"
         return other
 
     def databases(self, chosen: dict[int, int] | None) -> dict[int, int] | None:
-        """Those of ``--database``, or the one in the URL. Raises ValueError."""
+        """Return the database mapping from ``--database`` or from the URL. Raises ValueError if both are given."""
         if self._database is None:
             return chosen
         if chosen is not None:
@@ -92,7 +98,7 @@ class Remote:
 
     @contextmanager
     def connection(self) -> Iterator[Any]:
-        """One of redis-py, logged in. What goes wrong with it is raised as LinkError if it may pass, else RaftKVError."""
+        """Yield an authenticated redis-py connection. Transient errors become LinkError, and others RaftKVError."""
         options = {**self._options, "protocol": 2, "socket_connect_timeout": CONNECT_S, "socket_timeout": SILENCE_S}
         plain: Any = redis.Connection
         made = plain(**options) if self._context is None else _TlsConnection(self._context, **options)
@@ -105,7 +111,7 @@ class Remote:
 
     @contextmanager
     def errors(self) -> Iterator[None]:
-        """Translates the exceptions of redis-py as :meth:`connection` does."""
+        """Translate redis-py exceptions in the same way as :meth:`connection`."""
         try:
             yield
         except redis.AuthenticationError as error:
@@ -120,17 +126,17 @@ class Remote:
 
 
 def may_pass(error: str) -> bool:
-    """Whether an error reply means: ask again later."""
+    """Return whether an error reply means that the request should be retried later."""
     return error.startswith(_NOT_NOW)
 
 
 def ask(connection: Any, *words: str) -> Any:
-    """The reply to one command."""
+    """Send one command and return its reply."""
     connection.send_command(*words)
     return connection.read_response()
 
 
 def info_of(connection: Any) -> dict[str, str]:
-    """The fields of INFO."""
+    """Send INFO and return its fields."""
     lines = ask(connection, "INFO").decode(errors="replace").splitlines()
     return dict(line.split(":", 1) for line in lines if ":" in line)

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from typing import Final
 
 DEMOTION_S: Final = 30.0
-"""Sentinel reads a server's role every 10 s, and lets a wrong one stand for another 8 s."""
+"""Upper bound on the demotion delay. Sentinel polls a server's role every 10 s and tolerates a wrong role for 8 s."""
 _ONLINE: Final = re.compile(r"ip=([^,]+),port=([1-9]\d*),state=online")
-"""A replica in INFO. One with port 0, such as an import, cannot be promoted."""
+"""Matches an online replica in INFO. Replicas with port 0, such as an import, cannot be promoted and do not match."""
 
 
 class FailoverWatch:
@@ -26,7 +26,9 @@ class FailoverWatch:
         self._left_at: dict[str, float] = {}
 
     def suspicion(self, info: Mapping[str, str], now: float) -> str:
-        """Why the writers may be using another master now; empty if nothing suggests it."""
+        """Return why clients may now be writing to another master, or an empty string if nothing suggests a
+        failover.
+        """
         matches = (_ONLINE.match(value) for name, value in info.items() if name.startswith("slave"))
         online = {f"{match[1]}:{match[2]}" for match in matches if match}
         left_at = self._left_at | dict.fromkeys(self._online, now)

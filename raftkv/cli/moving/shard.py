@@ -30,7 +30,7 @@ class Shard:
     def __init__(self, remote: Remote, databases: Mapping[int, int] | None, *, skip_unsupported: bool) -> None:
         self.remote = remote
         self.node: Node | None = None
-        """None for a standalone server."""
+        """The server's Redis Cluster node; None for a standalone server."""
         self.mirror = Mirror(databases, 0)
         self.counts = Counts()
         self.lag = Lag(0.0, 0)
@@ -47,10 +47,10 @@ class Shard:
         """How far the server's clock is ahead of this machine's."""
 
     def connect(self, before_copy: Callable[[], None]) -> None:
-        """Continue the stream, or replace the mirror by a new copy. After an error the mirror may be incomplete."""
+        """Resume the stream, or reload the mirror by a full sync. After an error the mirror may be incomplete."""
         with ExitStack() as opened:
             self._control = opened.enter_context(self.remote.connection())
-            self.read_info()  # a refusal should come before the copy
+            self.read_info()  # detect a permission error before the full sync
             if self.node is not None:
                 read_view(self._control, self.remote, self.node.id)
             link = opened.enter_context(linked(self.remote, self._stream.position))
@@ -63,12 +63,12 @@ class Shard:
             self.link, self._connections = link, opened.pop_all()
 
     def disconnect(self) -> None:
-        """Changes that were received but not applied are requested again by the next link."""
+        """Close the link. The next link requests again any changes that were received but not applied."""
         self.link = None
         self._connections.close()
 
     def restart_lag(self) -> None:
-        """Forget what was measured so far."""
+        """Discard the lag measurements made so far."""
         self.lag = Lag(time.monotonic(), self._stream.position.offset)
 
     def _load(self, link: Link) -> None:
@@ -82,7 +82,7 @@ class Shard:
                     self.counts.take(event, 0)
                 else:
                     self.mirror.load(event)
-        # A Redis that is a replica passes on its master's stream, in the middle of which a database is selected.
+        # A Redis replica forwards its master's stream, in which a database is already selected.
         self._stream = Stream(replace(link.position, database=max(0, int(reader.facts.get("repl-stream-db", 0)))))
 
     def _now_ms(self) -> int:
@@ -111,12 +111,12 @@ class Shard:
             self._ahead_ms = int(self.info["server_time_usec"]) // 1000 - self._clock.wall_ms()
 
     def view(self) -> View:
-        """The Redis Cluster as this server sees it."""
+        """Return the Redis Cluster as this server sees it."""
         with self._asking() as connection:
             return read_view(connection, self.remote)
 
     def measure(self) -> str:
-        """Record the server's offset in :attr:`lag`, or return why it is no evidence that writers have stopped."""
+        """Record the server's offset in :attr:`lag`, or return why the offset cannot show that writes have stopped."""
         asked_at = time.monotonic()
         self.read_info()
         info = self.info
@@ -132,7 +132,7 @@ class Shard:
 
     # ------------------------------------------------------------ the stream
     def receive(self, batch: Batch, wait_s: float) -> bool:
-        """Run the changes that have arrived on the mirror, and add them to ``batch``. Whether anything had arrived."""
+        """Apply the received changes to the mirror and add them to ``batch``. Return whether any data had arrived."""
         data = self.link.take(wait_s) if self.link is not None else b""
         now_ms = self._now_ms()
         for database, argv in self._stream.feed(data):
@@ -150,7 +150,7 @@ class Shard:
         return bool(data)
 
     def committed(self, batch: Batch) -> None:
-        """The cluster has everything that was received."""
+        """Record that the cluster has committed everything received so far."""
         self.lag.committed(time.monotonic(), self._stream.position.offset, wrote=batch.writes > 0)
         if self.link is not None:
             self.link.acknowledged = max(self.link.acknowledged, self._stream.setslot_offset)

@@ -1,11 +1,12 @@
-"""Writes what a mirror has into the cluster, so that every change takes effect once.
+"""Writes a mirror's changes to the cluster so that each change takes effect exactly once.
 
-Each batch is a transaction that watches and writes the *owner* key. So one whose outcome is unknown cannot take effect
-after a later one, and of two imports of the same Redis only the newer can write. Where the outcome of a batch is unknown, or
-it ran after one of its keys had expired, it is not repeated: its keys are written whole.
+Each batch is a transaction that watches and writes the *owner* key, which acts as a fence. A batch with an unknown
+outcome cannot take effect after a later batch, and of two imports of the same Redis only the newer can write. If a
+batch's outcome is unknown, or the batch ran after one of its keys had expired, it is not retried: its keys are
+rewritten in full.
 
-The *ledger* is a set that names every key that the import has brought, and changes in the same transactions. A new copy,
-also that of a later run, removes what the ledger names and Redis has no more, and nothing else.
+The *manifest* is a set of every key that the import has written, updated in the same transactions. A full sync, in this
+run or a later one, deletes exactly the keys that are in the manifest but no longer in Redis.
 """
 
 from __future__ import annotations
@@ -29,26 +30,27 @@ from raftkv.protocol.decoder import ResponseError
 from raftkv.store.keyspace import DATABASES
 
 TRANSACTION_BYTES_MAX: Final = 32 << 20
-"""A batch that comes to more goes in several transactions."""
+"""A larger batch is split into several transactions."""
 WORD_BYTES: Final = 16
-"""What a word takes beside its own bytes."""
+"""Estimated encoding overhead per argument."""
 LEDGER_DAYS: Final = 7
-"""How long the ledger outlives the import."""
+"""How long the manifest is kept after the import ends."""
 AGAIN_S: Final = 0.1
 SLOW_S: Final = 2.0
-"""The client goes on trying for minutes; after so long the user is told."""
+"""Time without a reply after which the user is notified. The client itself keeps retrying for minutes."""
 _PASSING: Final = (ConnectionLostError, NoLeaderError, BusyError, WatchError)
 _PROBE_MS: Final = 1000
 
 
 class _RefusedError(RaftKVError):
-    """A command of a transaction was answered with an error."""
+    """A command in a transaction returned an error."""
 
 
 class Target:
-    """``waiting`` hears why the cluster keeps the import waiting, on any thread. Methods raise RaftKVError.
+    """The cluster that a continuous import writes to. Methods raise RaftKVError.
 
-    ``aliases`` are other names of the same source. If an earlier import used one of them, this one does too.
+    ``on_wait`` is called, on any thread, with the reason why the cluster is delaying the import. ``aliases`` are other
+    names of the same source: if an earlier import used one of them, this import uses it too.
     """
 
     def __init__(
@@ -60,7 +62,9 @@ class Target:
     ) -> None:
         self._eventual = {number for number in range(DATABASES) if _is_eventual(client_of(number))}
         self.home = max(set(range(DATABASES)) - self._eventual, default=0)
-        """The database of owner and ledger: the one that is least likely to be in use."""
+        """The database of the owner key and the manifest: the highest linearizable one, which is least likely
+        in use.
+        """
         self._client = client_of(self.home)
         _refuse_eviction(self._client)
         self._waiting = waiting
@@ -73,20 +77,20 @@ class Target:
 
     @property
     def now_ms(self) -> int:
-        """About the time of the cluster's log."""
+        """An estimate of the current timestamp of the cluster's log."""
         return self._stamp_ms + int(1000 * (time.monotonic() - self.answered_at))
 
     def claim(self) -> None:
-        """From now on no earlier import of this Redis can write."""
+        """Take ownership, which fences off any earlier import of this Redis."""
         self._client.pipeline(transaction=True).set(self._owner, self._token).persist(self.ledger).execute()
 
     def release(self) -> None:
-        """The import ends. If the cluster does not hear of it, two keys stay until the next one."""
+        """Give up ownership. If the request fails, the owner key and the manifest remain until the next import."""
         with suppress(RaftKVError):
             self._attempt([[b"DEL", self._owner], [b"EXPIRE", self.ledger, b"%d" % (LEDGER_DAYS * 86_400)]])
 
     def brought(self) -> Iterator[Place]:
-        """What the ledger names."""
+        """Yield the database and key of every entry in the manifest."""
         cursor = b"0"
         while True:
             try:
@@ -99,7 +103,7 @@ class Target:
                 return
 
     def deliver(self, mirror: MirrorUnion, batch: Batch) -> None:
-        """Afterwards the cluster has what the mirror has."""
+        """Write ``batch`` so that the cluster matches the mirror."""
         with suppress(UnknownOutcomeError, _RefusedError):
             self._write(mirror, batch.changed, chain(batch.steps, mirror.whole(batch.whole)), TRANSACTION_BYTES_MAX)
             if self._stamp_ms < batch.valid_until_ms:
@@ -107,7 +111,7 @@ class Target:
         self.replace(mirror, batch.changed, TRANSACTION_BYTES_MAX)
 
     def replace(self, mirror: MirrorUnion, places: Collection[Place], bytes_max: int) -> None:
-        """Make these as the mirror has them, in transactions of about ``bytes_max``."""
+        """Rewrite the given keys in full from the mirror, in transactions of about ``bytes_max`` bytes."""
         while True:
             try:
                 self._write(mirror, places, mirror.whole(places), bytes_max)
@@ -117,7 +121,10 @@ class Target:
                 return
 
     def _write(self, mirror: MirrorUnion, places: Collection[Place], steps: Iterable[Step], bytes_max: int) -> None:
-        """The ledger names a key before it is written and until it is removed, should that take several transactions."""
+        """Write ``steps``, in several transactions if necessary.
+
+        A key enters the manifest before it is written, and leaves the manifest only after it is deleted.
+        """
         if eventual := self._eventual.intersection(number for number, _ in places):
             raise RaftKVError(
                 f"database {min(eventual)} is eventual, and only a linearizable one can follow a Redis: put the keys "
@@ -142,7 +149,7 @@ class Target:
         self._commit(commands)
 
     def _commit(self, commands: list[Argv]) -> None:
-        # A deadline that is set, read and taken away tells the time of the entry, and breaks the watches on the owner.
+        # Setting, reading and removing a TTL reveals the entry's timestamp, and invalidates watches on the owner key.
         commands = [
             *commands, [b"SELECT", b"%d" % self.home], [b"PEXPIRE", self._owner, b"%d" % _PROBE_MS],
             [b"PEXPIRETIME", self._owner], [b"PERSIST", self._owner],
@@ -171,7 +178,7 @@ class Target:
                     f"another import of this Redis has taken over, or {self._owner.decode()} was removed from database "
                     f"{self.home}"
                 )
-            transaction._commit([request])  # multi() allows no SELECT; these end in the client's own database
+            transaction._commit([request])  # multi() forbids SELECT; these commands end in the client's database
         if isinstance(request.reply, RaftKVError):
             raise request.reply
         return request.reply
