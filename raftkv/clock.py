@@ -1,6 +1,6 @@
-"""Time, as something that is passed in.
+"""An injectable clock.
 
-Nothing below the server calls :mod:`time`; a simulation passes a clock of its own.
+Code below the server layer never calls :mod:`time` directly, so the simulator can substitute its own clock.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """Two clocks: one for intervals, one for dates."""
+    """A monotonic clock for intervals and a wall clock for timestamps."""
 
     def monotonic(self) -> float:
         """Seconds since an arbitrary point; never goes back."""
@@ -24,7 +24,7 @@ class Clock(Protocol):
 
 
 class SystemClock:
-    """The machine's clocks."""
+    """The operating system's clocks."""
 
     def monotonic(self) -> float:
         return time.monotonic()
@@ -34,8 +34,8 @@ class SystemClock:
 
 
 def work_of_this_thread() -> Callable[[], float]:
-    """Tells, on any thread, for how many seconds the one that asks now has had the processor."""
-    if not hasattr(time, "pthread_getcpuclockid"):  # macOS: the whole process' time is the next best
+    """Return a function that reports the calling thread's CPU time in seconds. Any thread may call that function."""
+    if not hasattr(time, "pthread_getcpuclockid"):  # macOS: fall back to the CPU time of the whole process
         return time.process_time
     clock = time.pthread_getcpuclockid(get_ident())
     return lambda: time.clock_gettime(clock)

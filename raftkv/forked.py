@@ -1,9 +1,8 @@
-"""A forked child: it sees the state as it was at the fork, while the parent goes on serving.
+"""Runs work in a forked child, which sees the state as of the fork while the parent keeps serving.
 
-The price is the page table at the fork (about 10 ms for 220 MiB) and a copy of each page that the parent changes
-while the child works. (Not of those that the child reads: :mod:`raftkv.store.dump` takes no references.) The
-child shares nothing else: it drops every inherited descriptor, because a socket or lock that it kept would
-outlive a killed parent, and it dies with its parent.
+The cost is copying the page table (about 10 ms for 220 MiB) and each page that the parent modifies meanwhile. Pages
+that the child reads are not copied, because :mod:`raftkv.store.dump` does not touch reference counts. The child dies
+with its parent, and closes every inherited descriptor so that no socket or lock outlives a killed parent.
 """
 
 from __future__ import annotations
@@ -24,15 +23,15 @@ PR_SET_PDEATHSIG: Final = 1
 FIRST_INHERITED_FD: Final = 3
 CHILD_NICENESS: Final = 10
 STATUS_OTHER: Final = 255
-"""Exit status of a child that failed for another reason than an error of the system, whose number is below."""
+"""The exit status of a child that failed with anything but an OSError. An OSError exits with its errno."""
 
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def start(what: str, work: Callable[[], object], keep: Collection[int] = ()) -> int:
-    """Fork; the child does ``work`` and ends, the parent gets its process id.
+    """Fork a child that runs ``work`` and exits, and return its process id. Raises OSError if the fork fails.
 
-    ``keep`` are descriptors that the child needs, ``what`` names the work if it fails. OSError when there can be no child.
+    ``keep`` lists the descriptors that the child needs, and ``what`` names the work in error messages.
     """
     parent = os.getpid()
     child = os.fork()
@@ -42,13 +41,13 @@ def start(what: str, work: Callable[[], object], keep: Collection[int] = ()) -> 
 
 
 def ended(child: int) -> int | None:
-    """The exit status, once; None while it works."""
+    """Reap the child and return its exit status, or return None if it is still running."""
     pid, status = os.waitpid(child, os.WNOHANG)
     return os.waitstatus_to_exitcode(status) if pid else None
 
 
 def failure(status: int) -> OSError | None:
-    """With what the system refused the child its work, if it was that."""
+    """Return the OSError that an exit status encodes, or None."""
     return OSError(status, os.strerror(status)) if 0 < status < STATUS_OTHER else None
 
 
@@ -66,18 +65,20 @@ def _work_and_exit(parent: int, what: str, work: Callable[[], object], keep: Col
         os.nice(CHILD_NICENESS)
         work()
         status = 0
-    except OSError as error:  # the parent says it, once
+    except OSError as error:  # the parent reports the error
         status = error.errno or STATUS_OTHER
     except BaseException as error:  # noqa: BLE001 -- the child must not return into the event loop
-        if select.select([], [sys.stderr], [], 0)[1]:  # a reader that hangs must not keep the child for ever
+        if select.select([], [sys.stderr], [], 0)[1]:  # a stuck reader of stderr must not block the child
             os.write(sys.stderr.fileno(), f"{what} failed: {error!r}\n".encode())
     finally:
         os._exit(status)
 
 
 def _close_inherited(keep: Collection[int]) -> None:
-    """Those that are open: without the system call close_range, os.closerange tries all that the limit allows, which may
-    be a billion.
+    """Close inherited descriptors except ``keep``.
+
+    Only open descriptors are tried: without the close_range system call, os.closerange tries every number up to the
+    limit, which may be a billion.
     """
     try:
         numbers = [int(one.name) for one in Path("/proc/self/fd").iterdir()]
@@ -87,5 +88,5 @@ def _close_inherited(keep: Collection[int]) -> None:
         return
     for number in numbers:
         if number >= FIRST_INHERITED_FD and number not in keep:
-            with suppress(OSError):  # the one that read the list
+            with suppress(OSError):  # the descriptor that listed the directory is already closed
                 os.close(number)

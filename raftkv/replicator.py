@@ -1,7 +1,6 @@
-"""The port between commands and replication.
+"""The interface between command dispatch and replication.
 
-``consensus`` (linearizable) and later ``eventual`` (multi-master) implement it; dispatch does not know which.
-All callbacks run on the event loop's thread.
+``consensus`` implements it, and dispatch depends only on the interface. All callbacks run on the event loop thread.
 """
 
 from __future__ import annotations
@@ -14,14 +13,16 @@ from raftkv.errors import RaftKVError
 
 Role: TypeAlias = Literal["leader", "follower", "candidate"]
 Applied: TypeAlias = Callable[[object, RaftKVError | None], None]
-"""(result of apply, None) or (None, error); ``error.definite`` says whether it certainly did not happen."""
+"""Called with (result of apply, None) or (None, error). ``error.definite`` means that the write did not happen."""
 ReadReady: TypeAlias = Callable[[int, RaftKVError | None], None]
 """(the leader's time in ms for expiry, None) or (0, error)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Add:
-    """A new learner. ``promote``: a voter once it has caught up, in the place of ``replaces`` if that is given."""
+    """Adds a learner. With ``promote`` it becomes a voter once it has caught up, replacing ``replaces`` if
+    that is set.
+    """
 
     node_id: str
     address: str
@@ -31,14 +32,14 @@ class Add:
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """A member that leaves for good: its disk is never admitted again."""
+    """Removes a member permanently. Its disk id is never admitted again."""
 
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Promote:
-    """A learner that becomes a voter."""
+    """Promotes a learner to voter."""
 
     node_id: str
 
@@ -48,35 +49,35 @@ MembershipChange: TypeAlias = Add | Remove | Promote
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """One other member, as this node sees it."""
+    """The status of another member, as seen by this node."""
 
     node_id: str
     peer_address: str
     client_address: str
-    """host:port for clients, empty until it was met."""
+    """The peer's host:port for clients; empty until it has connected."""
     http_address: str
     connected: bool
     match_index: int
-    """Highest index known to be durable there; 0 unless this node leads."""
+    """The highest index known to be durable on the peer; 0 unless this node is the leader."""
     last_contact_s: float
-    """Seconds since the last message from it; -1 if there was none."""
+    """Seconds since the peer's last message, or -1 if there was none."""
     voter: bool = True
-    """False for a learner: it gets the log and does not count for commits."""
+    """False for a learner, which receives the log but does not count towards commits."""
     disk: str = ""
-    """Id of the data directory that its place belongs to; empty until the leader has met it."""
+    """The peer's registered disk id; empty until the leader has connected to it."""
     promote: bool = False
-    """A learner that becomes a voter when it has caught up."""
+    """Whether this learner becomes a voter once it has caught up."""
     replaces: str = ""
-    """The voter that is removed right before that."""
+    """The voter that is removed just before this learner is promoted."""
     version: int = 0
-    """The highest cluster version that it supports; 0 until it has connected to this process."""
+    """The highest cluster version that the peer supports; 0 until it has connected to this process."""
     version_limit: int = 0
-    """Its ``max_cluster_version``."""
+    """The peer's ``max_cluster_version``."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicationStatus:
-    """A picture of the replica at one moment."""
+    """A point-in-time view of the replica's status."""
 
     node_id: str
     cluster_id: str
@@ -90,23 +91,23 @@ class ReplicationStatus:
     first_index: int
     """Oldest entry still in the log."""
     durable_index: int
-    """Up to here the log counts as durable, as the setting ``fsync`` understands it."""
+    """The highest index that counts as durable under the ``fsync`` setting."""
     snapshot_index: int
     """Last entry that the newest snapshot covers; 0 if none."""
     pending: int
     """Proposals not yet applied."""
     halted: str
-    """Why this replica stopped; empty while it works."""
+    """The reason why this replica halted; empty while it is running."""
     synced_index: int = 0
-    """Up to here a sync has covered the log, whatever ``fsync`` says."""
+    """The highest index that has actually been fsynced, regardless of the ``fsync`` setting."""
     apply_paused: str = ""
-    """Why this replica applies no entries and serves no reads at the moment; empty while it does."""
+    """The reason why this replica is not applying entries or serving reads; empty if apply is not paused."""
     failed_index: int = 0
-    """The entry that could not be applied, while that is the reason."""
+    """The index of the entry whose failure paused apply, or 0."""
     waiting_for: tuple[str, ...] = ()
-    """The members that keep the cluster from aborting that entry by itself."""
+    """The members that block an automatic abort of the failed entry."""
     saving_s: float = -1.0
-    """For how long a snapshot has been being written; -1: none is."""
+    """Seconds since the running snapshot write began, or -1 if none is running."""
     leader_changes: int = 0
     voter: bool = True
     """False for a learner, and for a node that was removed or not added yet."""
@@ -116,26 +117,26 @@ class ReplicationStatus:
     """Id of this node's data directory."""
     promote: bool = False
     replaces: str = ""
-    """Both as in :class:`PeerStatus`, of this node."""
+    """``promote`` and ``replaces`` describe this node, as in :class:`PeerStatus`."""
     place_taken: bool = False
-    """This node waits to join, but its id is that of a member with another data directory."""
+    """Whether this node is waiting to join under the id of a member that has a different data directory."""
     repairing: str = ""
-    """What a node whose disk was damaged waits for, until it is again what it was; empty for all others."""
+    """A description of what this node is waiting for after disk corruption; empty if no repair is in progress."""
     configuration_index: int = 0
-    """Log entry that made the newest configuration; 0: the one the cluster began with."""
+    """The log index of the latest configuration; 0 for the bootstrap configuration."""
     changing: bool = False
-    """That entry is not committed yet."""
+    """Whether the latest configuration is still uncommitted."""
     peers: dict[str, PeerStatus] = field(default_factory=dict)
     """The other members by id."""
 
     @property
     def voters(self) -> int:
-        """How many members vote, this node included if it does."""
+        """The number of voters, including this node if it is one."""
         return self.voter + sum(peer.voter for peer in self.peers.values())
 
     @property
     def learners(self) -> int:
-        """How many members do not vote."""
+        """The number of learners."""
         return self.is_member + len(self.peers) - self.voters
 
 
@@ -148,10 +149,10 @@ class SnapshotFile(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class OpenSnapshot:
-    """A snapshot whose file stays whole until it is closed, even when newer ones have taken its place."""
+    """An open snapshot, whose file stays readable until it is closed, even if newer snapshots replace it."""
 
     index: int
-    """Last entry that it covers."""
+    """The last index that the snapshot covers."""
     term: int
     size_bytes: int
     file: SnapshotFile
@@ -159,35 +160,35 @@ class OpenSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class Compacted:
-    """What COMPACT did."""
+    """The result of COMPACT."""
 
     index: int
     """Last entry that the newest snapshot covers."""
     first_index: int
     """Oldest entry that is still in the log."""
     freed_bytes: int
-    """Of whole segments of the log that are not needed any more."""
+    """The total size of the deleted log segments."""
 
 
 @dataclass(frozen=True, slots=True)
 class DiskStatus:
-    """Log and snapshots of this replica."""
+    """The disk usage and health of this replica's log and snapshots."""
 
     log_bytes: int
-    """Of the segments that the log needs."""
+    """The total size of the live log segments."""
     log_segments: int
     log_failed: str
-    """Why the log cannot be written any more; empty while it can."""
+    """The error that made the log unwritable; empty while it is writable."""
     sync_pending: bool
-    """Records wait for the next round of the log's thread, or are in it."""
+    """Whether any records are waiting for a sync or are being synced."""
     torn_bytes: int
-    """Of a record that was not finished, cut off the log at the start."""
+    """The size of the torn record that was truncated from the log at startup."""
     snapshot_bytes: int
-    """Of the newest snapshot; 0 if there is none."""
+    """The size of the newest snapshot, or 0 if there is none."""
 
 
 class Report(Protocol):
-    """A logger."""
+    """A structured logger."""
 
     def info(self, event: str, /, **fields: object) -> object: ...
     def warning(self, event: str, /, **fields: object) -> object: ...
@@ -195,12 +196,12 @@ class Report(Protocol):
 
 
 class Replicator(Protocol):
-    """What dispatch needs of a replica."""
+    """The replica operations that command dispatch uses."""
 
     def propose(self, payload: bytes, done: Applied) -> None:
-        """Order ``payload`` in the log; ``done`` gets what apply returned for it.
+        """Append ``payload`` to the replicated log. ``done`` gets the result of applying it.
 
-        On a node that does not lead, ``done`` gets a definite NoLeaderError at once.
+        On a node that is not the leader, ``done`` immediately gets a definite NoLeaderError.
         """
         ...
 
@@ -209,38 +210,40 @@ class Replicator(Protocol):
         ...
 
     def await_applied(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
-        """Call ``done`` when this node has applied entry ``index``, at once if it has.
+        """Call ``done`` once this node has applied entry ``index``, immediately if it already has.
 
-        A definite BusyError when it has not within the request timeout; NodeStoppedError when it serves nothing any
-        more; NoLeaderError while it is being repaired, and holds less than it did.
+        Fails with a definite BusyError after the request timeout, NodeStoppedError if the node has halted, and
+        NoLeaderError while the node is being repaired after data loss.
         """
         ...
 
     def await_synced(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
-        """Call ``done`` when this node has applied the committed entry ``index`` and a sync has covered its log so far.
+        """Call ``done`` once this node has applied the committed entry ``index`` and fsynced its log.
 
-        That is: whatever happens to this machine, the entry is on its disk. Errors as of :meth:`await_applied`.
+        The entry then survives a power loss on this machine. Errors are as for :meth:`await_applied`.
         """
         ...
 
     def compact(self, done: Callable[[Compacted | None, RaftKVError | None], None]) -> None:
-        """Write a snapshot, then drop what it covers and nobody who is there needs from the log."""
+        """Write a snapshot, then delete the log entries that it covers and that no live member or client
+        still needs.
+        """
         ...
 
     def status(self) -> ReplicationStatus:
-        """Cheap: no digest, no I/O."""
+        """Return the replica's status. Cheap: computes no digest and does no I/O."""
         ...
 
     def disk(self) -> DiskStatus:
-        """As cheap as :meth:`status`."""
+        """Return the disk status. As cheap as :meth:`status`."""
         ...
 
     def transfer_leadership(self, node_id: str | None, done: Callable[[RaftKVError | None], None]) -> None:
-        """Hand leadership to ``node_id`` (or the most up-to-date follower)."""
+        """Transfer leadership to ``node_id``, or to the most up-to-date follower."""
         ...
 
     def change_membership(self, change: MembershipChange, done: Applied) -> None:
-        """Add, remove or promote a member; ``done`` gets the new configuration once it is committed, or why not."""
+        """Add, remove or promote a member. ``done`` gets the new configuration once it is committed, or an error."""
         ...
 
     def abort_entry(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
@@ -252,5 +255,5 @@ class Replicator(Protocol):
         ...
 
     def open_snapshot(self) -> OpenSnapshot | None:
-        """The newest one, for whoever closes its file; None while there is none."""
+        """Open the newest snapshot, or return None if there is none. The caller must close the file."""
         ...

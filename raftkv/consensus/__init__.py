@@ -1,1 +1,1 @@
-"""Consensus: pysyncobj as the Raft engine, and the guards around it. The only package that imports it."""
+"""Raft consensus: the pysyncobj engine and the safety guards around it. No other package imports pysyncobj."""

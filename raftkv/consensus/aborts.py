@@ -1,6 +1,6 @@
-"""Abort records: log entries which say that one command of an earlier entry is skipped on every replica.
+"""Abort records: log entries that make every replica skip one command of an earlier entry.
 
-An abort record comes after the entry that it refers to, so whoever replays a log has to look ahead: first collect the
+An abort record comes after the entry that it refers to, so code that replays a log has to look ahead: first collect the
 records in an :class:`Aborts`, then apply the entries through it. :mod:`raftkv.consensus.apply_recovery` decides when a
 record is written.
 
@@ -41,7 +41,7 @@ class Abortable(Protocol):
 
 
 class AbortRecord(NamedTuple):
-    """The command at ``position`` of log entry ``entry`` is skipped."""
+    """Instructs every replica to skip the command at ``position`` of log entry ``entry``."""
 
     entry: int
     position: Position
@@ -51,7 +51,7 @@ class AbortRecord(NamedTuple):
 
     @classmethod
     def decode(cls, payload: bytes) -> Self:
-        """Raises InvariantError when ``payload`` is damaged or of a newer format."""
+        """Parse a record. Raises InvariantError if ``payload`` is corrupt or has a newer format."""
         if len(payload) != _RECORD.size or payload[1] != VERSION:
             msg = f"abort record of {len(payload)} bytes is damaged, or newer than format {VERSION}: upgrade this node"
             raise InvariantError(msg)
@@ -60,20 +60,20 @@ class AbortRecord(NamedTuple):
 
 
 class Aborts:
-    """The abort records of a log, by the entry that they refer to."""
+    """The abort records of a log, indexed by the entry that they refer to."""
 
     def __init__(self) -> None:
         self.by_entry: dict[int, dict[int, Position]] = {}
         """For each entry: the log index of each of its records, and the position that it aborts."""
 
     def add(self, index: int, payload: bytes) -> None:
-        """Note the log entry ``index`` if it is an abort record."""
+        """Record log entry ``index`` if it is an abort record."""
         if payload and payload[0] == ABORT:
             record = AbortRecord.decode(payload)
             self.by_entry.setdefault(record.entry, {})[index] = record.position
 
     def add_all(self, entries: Iterable[tuple[bytes, int, int]]) -> None:
-        """Note the abort records among (payload, index, term) triples."""
+        """Record the abort records among the (payload, index, term) triples."""
         for payload, index, _ in entries:
             self.add(index, payload)
 
@@ -85,11 +85,11 @@ class Aborts:
                 del self.by_entry[entry]
 
     def positions(self, entry: int) -> list[Position]:
-        """The aborted positions of ``entry``."""
+        """Return the aborted positions of ``entry``."""
         return list(self.by_entry.get(entry, {}).values())
 
     def last_record(self, entry: int) -> int:
-        """The log index of the last record for ``entry``, or 0."""
+        """Return the log index of the last abort record for ``entry``, or 0."""
         return max(self.by_entry.get(entry, ()), default=0)
 
     def replay(self, machine: Abortable, index: int, payload: bytes) -> None:

@@ -1,14 +1,15 @@
-"""What a follower does with an append: the log guard.
+"""The log guard: handles AppendEntries on a follower.
 
-Theory: Raft truncates a follower's log only where an entry conflicts with the leader's (same index, other term), and
-commits only what it has compared with that leader's log (figure 2, AppendEntries 3 to 5).
+Raft truncates a follower's log only where an entry conflicts with the leader's (same index, different term), and
+commits only entries that have been checked against that leader's log (figure 2, AppendEntries 3 to 5).
 
-Faults of the engine that this stops (consensus.md 2, 5a, 6, 12, 15):
+The guard works around these pysyncobj defects (consensus.md 2, 5a, 6, 12, 15):
 
-* every append cuts the log after ``prev``, so a late or repeated one removes entries that match and were
-  acknowledged: **the matching prefix is stripped first**, and only a real conflict truncates;
-* ``commit`` of the leader applies to a tail that was never compared: **it is clipped** to the last verified entry;
-* a conflict goes back entry by entry, and each reset starts a flight again: **a whole term is skipped at once**.
+* Every append truncates the log after ``prev``, so a delayed or duplicated append removes matching, acknowledged
+  entries. The guard strips the matching prefix first, so only a real conflict truncates.
+* The leader's commit index is applied to an unverified log tail. The guard caps it at the last verified entry.
+* After a conflict the leader backs up one entry at a time, and resends its window each time. The guard skips the whole
+  conflicting term at once.
 """
 
 from __future__ import annotations
@@ -34,10 +35,12 @@ class AppendGuard:
         self._answering: tuple[int, int] | None = None
         self._answering_prev = 0
         self._heard = ("", -1, 0)
-        """Leader, term and sequence of the last message that was accepted."""
+        """The leader, term and sequence number of the last accepted message."""
 
     def accept_leader(self, peer: str, term: int) -> bool:
-        """Whether ``peer`` may lead this node in ``term``; a lower term gets told ours."""
+        """Return whether to accept ``peer`` as the leader of ``term``. A peer with a stale term is sent a
+        TermNotice.
+        """
         core = self._core
         if term < core.term:
             core.wire.send(peer, TermNotice(core.term))
@@ -49,9 +52,10 @@ class AppendGuard:
         return True
 
     def on_heartbeat(self, peer: str, message: Heartbeat) -> None:
-        """Leadership without a log position, while entries or a snapshot are on their way.
+        """Handle a heartbeat, which asserts leadership without a log position while entries or a snapshot are in
+        flight.
 
-        The answer acknowledges nothing and asks for nothing: it only counts for check-quorum.
+        The reply neither acknowledges nor requests entries. It only counts towards check-quorum.
         """
         core = self._core
         if self.accept_leader(peer, message.term):
@@ -63,13 +67,13 @@ class AppendGuard:
         return AppendReply(term, sequence, self._core.committed + 1, reset=False, success=False)
 
     def last_answer(self) -> tuple[tuple[str, AppendReply], ...]:
-        """What may be said again to the leader, as long as this node hears it."""
+        """Return the heartbeat reply that may be resent to the leader, or nothing if leader contact has been lost."""
         peer, term, sequence = self._heard
         hears = term == self._core.term and self._election.hears_leader
         return ((peer, self._sign_of_life(term, sequence)),) if hears else ()
 
     def on_append(self, peer: str, message: AppendEntries) -> None:
-        """Compare, keep what matches, and give the engine only what is new."""
+        """Check the append against the local log, keep matching entries, and pass only new entries to the engine."""
         if not self.accept_leader(peer, message.term):
             return
         self._answering = (message.term, message.sequence)
@@ -108,7 +112,7 @@ class AppendGuard:
             return
         if log.last_index > prev:
             core.count("conflict_truncations")
-        elif message.term == core.term:  # it goes on where the log ends
+        elif message.term == core.term:  # the entries extend the log without a conflict
             for payload, index, term in entries:
                 core.journal.add(payload, index, term)
             self._agree(peer, message, entries[-1][1])
@@ -116,12 +120,12 @@ class AppendGuard:
         self._to_engine(peer, message, prev, prev_term, entries, min(message.commit, entries[-1][1]))
 
     def _agree(self, peer: str, message: AppendEntries, verified: int) -> None:
-        """Everything in the append is here already: follow, commit up to it, acknowledge."""
+        """Follow the leader, advance the commit index up to ``verified``, and acknowledge the entries up to it."""
         self.follow(peer, message.term, min(message.commit, verified))
         self.send(peer, verified + 1, reset=False, success=True)
 
     def follow(self, peer: str, term: int, commit: int) -> None:
-        """Term, leader and commit index for the engine, without entries."""
+        """Pass the term, leader and commit index to the engine, without entries."""
         self._core.deliver(peer, {"type": "append_entries", "term": term, "commit_index": commit})
 
     def _to_engine(
@@ -138,7 +142,7 @@ class AppendGuard:
         self._core.deliver(peer, delivered)
 
     def send(self, peer: str, next_index: int, *, reset: bool, success: bool) -> bool:
-        """The engine's (or our) reply to the append in hand, held until durable."""
+        """Reply to the AppendEntries being handled. The reply is held until the log is durable."""
         if self._answering is None:
             return False
         term, sequence = self._answering

@@ -14,13 +14,13 @@ An abort must never undo an acknowledged write. Two rules ensure that:
 
 * A report is a durable promise not to try the entry again, even after a restart. Otherwise a replica could apply the
   entry and acknowledge it while the leader acts on its earlier report.
-* A replica that has applied the entry before, and now fails while replaying it, says so. The leader then leaves the
+* A replica that has applied the entry before, and now fails while replaying it, reports that. The leader then leaves the
   decision to an operator. Releases before cluster version 4 kept no record of what they applied, so the same holds for
   an entry of such a version that was in the log when the process started.
 
 Caveats. An older release's entry that gets the process killed is aborted like a new one, because that release may have
 died in it too. The leader does not wait for a learner that is unreachable, and an operator can abort without a voter.
-If such a replica did apply the entry, it notices at the abort record and is repaired from the others.
+If such a replica did apply the entry, it notices at the abort record and is repaired from its peers.
 """
 
 from __future__ import annotations
@@ -93,34 +93,34 @@ class ApplyRecovery:
         self.aborts = Aborts()
         self.aborts.add_all(core.log.beginning_with(ABORT, snapshots.index + 1))
         self.paused_at = 0
-        """The entry at which this object has paused apply, or 0."""
+        """The index of the entry at which this object paused apply, or 0."""
         self._failure: Promise | None = None
-        """What this replica reports about that entry, once retrying is over."""
+        """The failure that this replica reports for the paused entry, once it has stopped retrying."""
         self._suspect = 0
-        """The entry that has raised, and is retried one command at a time."""
+        """The index of the entry that raised an exception and is being retried one command at a time."""
         self._interrupted, self._died_at = progress.interrupted()
-        """The entry that the last process died in, and where, if it was applying one command at a time."""
+        """The entry during which the previous process died, and the command position if it was applying stepwise."""
         self._promised = progress.promise
         self._inherited = core.log.last_index
-        """The log at the start reached this far."""
+        """The last log index at startup."""
         self._first_tried = (self._interrupted, self._promised.entry)
-        """Entries of that log which an earlier process of this release tried and did not finish."""
+        """Entries in the startup log that an earlier process of this release started applying but did not finish."""
         self._applied_before = False
-        """Whether the entry of that report may have been acknowledged."""
+        """Whether the reported entry may already have been acknowledged to a client."""
         self._is_discarded = False
         self._garbage: Staged | None = None
         self._rebuild: Iterator[None] | None = None
         self._rebuild_from = NOTHING_KEPT
         self._rebuild_at = 0.0
-        """When to try again, once a rebuild has failed."""
+        """The time at which to retry a failed rebuild."""
         self._statuses: dict[str, ApplyStatus] = {}
         self._send_at = self._hand_over_at = 0.0
         repair.on_repaired.append(lambda _source, _index: self._resume())
         retention.hold("rebuild", lambda: self._rebuild_from, NOTHING_KEPT)
 
     def close(self) -> None:
-        """Make it durable how far this replica has applied."""
-        with suppress(OSError):  # the log reports a disk that fails
+        """Sync the apply progress to disk."""
+        with suppress(OSError):  # the log already reports disk failures
             self._progress.sync()
 
     # ------------------------------------------------------------ applying
@@ -160,7 +160,7 @@ class ApplyRecovery:
         self._progress.start(index)
         result = self._machine.apply(index, entry, aborted, lambda position: self._progress.step(index, *position))
         self._progress.finish(index)
-        self._progress.sync()  # or a power cut could leave a file that says the process died here
+        self._progress.sync()  # otherwise, after a power loss, the file could claim that the process died here
         self._suspect = 0
         return result
 
@@ -168,7 +168,7 @@ class ApplyRecovery:
         """Apply a committed abort record. Raises ApplyPausedError if this replica applied the aborted command."""
         entry = AbortRecord.decode(payload).entry
         if not self._machine.confirm_abort(entry):
-            if sources := list(filter(self.understands, self._core.others)):  # or the next tick comes here again
+            if sources := list(filter(self.understands, self._core.others)):  # otherwise the next tick retries
                 self._repair.start(
                     sources, index, f"entry {entry} was applied here, but the cluster aborted part of it"
                 )
@@ -212,7 +212,7 @@ class ApplyRecovery:
         self.on_event(self._core.apply_paused, index)
 
     def _earlier_apply(self, index: int) -> str:
-        """Why this replica may have acknowledged the entry; empty if it has not."""
+        """Return why this replica may already have acknowledged the entry, or an empty string if it has not."""
         if index <= self._progress.finished:
             return "this replica has applied it before"
         if index <= self._inherited and index not in self._first_tried:
@@ -230,7 +230,7 @@ class ApplyRecovery:
     # ------------------------------------------------------------ recovering
     @property
     def has_more_to_do(self) -> bool:
-        """Whether the next tick should come at once."""
+        """Whether the next tick should run immediately."""
         return self._garbage is not None or self._rebuild is not None
 
     def tick(self) -> None:
@@ -259,7 +259,7 @@ class ApplyRecovery:
             self._restore()
 
     def _is_undecided(self) -> bool:
-        """Whether this replica reports a failure for which its log has no abort record yet."""
+        """Return whether this replica reports a failure for which its log has no abort record yet."""
         return self._failure is not None and self._failure.aborts == len(self.aborts.positions(self.paused_at))
 
     def _repair_if_possible(self) -> bool:
@@ -270,7 +270,7 @@ class ApplyRecovery:
         return bool(sources)
 
     def _applied_by(self) -> list[str]:
-        """The reachable members that have applied the entry, or that are as far as this replica if it has no failure."""
+        """Return the reachable members that have applied the paused entry (or, if none is paused, have caught up)."""
         needed = self.paused_at or self._core.applied
         return [
             peer
@@ -282,13 +282,13 @@ class ApplyRecovery:
         ]
 
     def _agreeing(self) -> dict[str, ApplyStatus]:
-        """The members that report the same entry after the same number of aborts."""
+        """Return the members that report a failure of the same entry after the same number of aborts."""
         assert self._failure is not None
         same = (self._failure.entry, self._failure.aborts)
         return {peer: one for peer, one in self._statuses.items() if (one.failed_entry, one.aborts) == same}
 
     def _holdouts(self) -> list[str]:
-        """The members that stand against an automatic abort."""
+        """Return the members that block an automatic abort."""
         core, agreeing = self._core, self._agreeing()
         asked = [peer for peer in core.learners if self._replication.is_alive(peer) and self.understands(peer)]
         return [peer for peer in (*core.peers, *asked) if peer not in agreeing or agreeing[peer].applied_before]
@@ -304,7 +304,9 @@ class ApplyRecovery:
         self._propose(AbortRecord(self.paused_at, position).encode(), done)
 
     def force_abort(self, index: int, done: Applied) -> None:
-        """On the leader: abort entry ``index`` without waiting for all voters. ``done`` is called when that is applied."""
+        """On the leader, abort entry ``index`` without waiting for all voters. Call ``done`` once the abort
+        is applied.
+        """
         if self.paused_at != index or not self._is_undecided():
             state = self._core.apply_paused or "apply is not paused"
             done(None, CommandError(f"entry {index} is not waiting for a decision ({state}); nothing was done"))
@@ -314,10 +316,10 @@ class ApplyRecovery:
             self._abort(done)
 
     def _restore(self) -> bool:
-        """Take one step back to the state before the entry. True once that is reached."""
+        """Advance the rebuild of the state before the paused entry by one step. Return True when it is complete."""
         core, snapshots = self._core, self._snapshots
         if self._garbage is not None:
-            return False  # memory may be short, so the old state goes first
+            return False  # memory may be short, so free the old state first
         if self._rebuild_at and (self._repair_if_possible() or core.monotonic() < self._rebuild_at):
             return False
         self._repair.cancel()
@@ -348,7 +350,7 @@ class ApplyRecovery:
         self._core.changed = True
 
     def _hand_over(self) -> None:
-        """A paused leader answers no client, so a voter that can apply should lead."""
+        """Transfer leadership to a voter that can apply, because a paused leader cannot reply to clients."""
         core = self._core
         if not core.is_leader or self._transfer.target or core.monotonic() < self._hand_over_at:
             return
@@ -377,12 +379,14 @@ class ApplyRecovery:
                 core.wire.send(peer, self._status())
 
     def on_status(self, peer: str, status: ApplyStatus) -> None:
-        """Note a member's status. A paused member is answered, unless this replica is sending its own anyway."""
+        """Record a member's status. Reply to a paused member, unless this replica already broadcasts its own status."""
         self._statuses[peer] = status
         if status.paused and not self._core.apply_paused:
             self._core.wire.send(peer, self._status())
 
     @property
     def waiting_for(self) -> list[str]:
-        """The members whose report is missing for an automatic abort, or who have applied the entry before."""
+        """The members that block an automatic abort: they have not reported the failure, or applied the entry
+        before.
+        """
         return self._holdouts() if self._is_undecided() else []

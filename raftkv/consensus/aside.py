@@ -1,4 +1,4 @@
-"""Work that may wait for the disk for long, on a thread of its own."""
+"""Runs slow disk operations on a background thread."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from threading import Thread
 
 
 def on_a_thread(work: Callable[[], None]) -> Callable[[], bool]:
-    """Begin ``work``. What is returned says whether it has ended, and raises what it raised."""
+    """Start ``work`` on a new thread. Return a function that reports whether it has finished and re-raises
+    its error.
+    """
     ended: Future[None] = Future()
 
     def run() -> None:
         try:
             work()
             ended.set_result(None)
-        except BaseException as error:  # noqa: BLE001 -- whoever asks gets it
+        except BaseException as error:  # noqa: BLE001 -- re-raised by is_done()
             ended.set_exception(error)
 
     def is_done() -> bool:

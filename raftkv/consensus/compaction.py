@@ -1,17 +1,16 @@
-"""When to take a snapshot, and what stays of the log that it covers.
+"""Log compaction policy: when to take a snapshot, and how much of the log before it to retain.
 
-The newest snapshot makes the log up to its end superfluous, but there are reasons to keep some of that. A reason is a
-function that names the first entry it needs. Each is bounded: at most the last so many bytes of the log are kept for
-it, so that none holds the log for ever. The reasons hold on every node, because any of them may lead next; only a
-leader knows followers.
+Entries covered by the newest snapshot can be deleted unless a *hold* retains them. A hold is a function that returns
+the first log index it needs. Each hold has a byte limit, so none can retain the log indefinitely. Holds apply on every
+node, because any node may become leader, but only a leader knows its followers' progress.
 
-| reason | from | bound |
+| hold | retains | limit |
 |---|---|---|
-| tail | as far back as the bound allows, for whoever was away | ``retain_bytes`` |
-| fallback | where the snapshot before the newest ends: should the newest be damaged, that one and the log serve | ``log_bytes`` |
-| followers | what the slowest live one has not acknowledged, or what follows the snapshot that it is given | ``hold_bytes`` |
+| tail | as much as the limit allows, for members that were offline | ``retain_bytes`` |
+| fallback | entries after the previous snapshot, for recovery if the newest snapshot is corrupt | ``log_bytes`` |
+| followers | entries that the slowest live follower lacks, or that follow the snapshot being sent to it | ``hold_bytes`` |
 
-Others may be added with :meth:`Retention.hold`. Whole segments are deleted, so some more may stay.
+:meth:`Retention.hold` adds further holds. Only whole segments are deleted, so slightly more may be retained.
 """
 
 from __future__ import annotations
@@ -26,25 +25,27 @@ from raftkv.consensus.replication import Replication
 from raftkv.consensus.snapshots import Snapshots
 
 LIVE_S: Final = 60.0
-"""A follower that was heard of within so long counts as live: a restart should not cost it a snapshot."""
+"""A follower counts as live for this long after its last message, so that a restart does not force a snapshot
+transfer.
+"""
 
 PRECAUTIONS: Final = frozenset({"tail", "fallback"})
-"""Reasons that an operator who asks for COMPACT does without."""
+"""The holds that an explicit COMPACT ignores."""
 
 
 @dataclass(frozen=True, slots=True)
 class Compaction:
-    """The policy."""
+    """Thresholds for taking snapshots and limits on log retention."""
 
     log_bytes: int = 256 * 1024 * 1024
-    """Log on disk since the last snapshot that starts the next, as do so many ``entries``."""
+    """A snapshot starts when the log has grown by this many bytes, or by ``entries`` entries, since the last one."""
     entries: int = 1_000_000
     retain_bytes: int = 64 * 1024 * 1024
     hold_bytes: int = 256 * 1024 * 1024
 
 
 class Retention:
-    """Asks for snapshots, and says what of the log must stay."""
+    """Requests snapshots and decides which log entries must be retained."""
 
     def __init__(self, core: Core, policy: Compaction, snapshots: Snapshots, replication: Replication) -> None:
         self._core = core
@@ -57,22 +58,22 @@ class Retention:
         self.hold("followers", self._slowest_follower, policy.hold_bytes)
 
     def hold(self, name: str, first_needed: Callable[[], int], bytes_max: int) -> None:
-        """From now on entries from ``first_needed()`` on are kept, but not more than the last ``bytes_max`` of the log.
+        """Retain entries from ``first_needed()`` onwards, but at most the last ``bytes_max`` bytes of the log.
 
-        ``first_needed`` answers NOTHING_KEPT when it needs none. A reason of the same name is replaced.
+        ``first_needed`` returns NOTHING_KEPT when it needs no entries. An existing hold of the same name is replaced.
         """
         self._reasons[name] = (first_needed, bytes_max)
 
     def release(self, name: str) -> None:
-        """The reason ``name`` does not count any more."""
+        """Remove the hold ``name``."""
         self._reasons.pop(name, None)
 
     def first_kept(self) -> int:
-        """First entry that some reason keeps; beyond the log's end when none does."""
+        """Return the first index that any hold retains, or an index beyond the end of the log if there is none."""
         return self._first_kept(frozenset())
 
     def first_needed(self) -> int:
-        """First entry kept for somebody who is there (every reason but tail and fallback): what COMPACT leaves."""
+        """Return the first index that COMPACT retains. The precautionary tail and fallback holds are ignored."""
         return self._first_kept(PRECAUTIONS)
 
     def _first_kept(self, but: frozenset[str]) -> int:
@@ -81,11 +82,11 @@ class Retention:
         return min((max(needed(), log.first_within(limit)) for needed, limit in reasons), default=NOTHING_KEPT)
 
     def reasons(self) -> dict[str, int]:
-        """The first entry that each reason needs, whatever its bound (NOTHING_KEPT: none)."""
+        """Return the first index that each hold needs, ignoring its byte limit (NOTHING_KEPT if it needs none)."""
         return {name: needed() for name, (needed, _) in self._reasons.items()}
 
     def tick(self) -> None:
-        """Ask for a snapshot when it is time."""
+        """Request a snapshot if a threshold has been reached or the last attempt failed."""
         core, policy, snapshots = self._core, self._policy, self._snapshots
         if snapshots.checking or snapshots.rests or core.apply_paused:
             return
@@ -94,7 +95,7 @@ class Retention:
             snapshots.request()
 
     def _fallback(self) -> int:
-        return max(1, self._snapshots.previous_index - 1)  # the engine wants the entry before the snapshot's last, too
+        return max(1, self._snapshots.previous_index - 1)  # the engine also needs the entry before the snapshot's last
 
     def _slowest_follower(self) -> int:
         core, replication = self._core, self._replication
@@ -110,5 +111,5 @@ class Retention:
                 behind = self._snapshots.sender.index(peer)
             else:
                 behind = progress.match_index or progress.next_index - 1
-            needed = min(needed, max(1, behind))  # the entry before the first to send is compared
+            needed = min(needed, max(1, behind))  # the consistency check needs the preceding entry
         return needed

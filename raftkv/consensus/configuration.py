@@ -1,11 +1,11 @@
-"""Who belongs to the group: a value, its changes and its binary form. Pure.
+"""The cluster configuration: an immutable member list, its changes and its binary encoding. No I/O.
 
-A configuration names every member. *Voters* elect and count for commits; *learners* get the log and do neither, until
-they are promoted. A change makes a new configuration out of the old one and adds or removes at most one voter, so
-that any majority of the old one shares a member with any majority of the new one (Raft thesis 4.1).
+*Voters* take part in elections and count towards commits. *Learners* receive the log but do neither until they are
+promoted. A change adds or removes at most one voter, so every majority of the old configuration overlaps every majority
+of the new one (Raft thesis 4.1).
 
-Each member is bound to its *disk*: a random id that its data directory was created with. A node that comes back with
-another one has forgotten what it acknowledged and whom it voted for, and must not pass for the one it was.
+Each member is bound to a *disk id*, a random id created with its data directory. A node that returns with a different
+disk id has lost its acknowledged entries and its vote, and must not be accepted as the same member.
 """
 
 from __future__ import annotations
@@ -23,41 +23,43 @@ CONFIGURATION: Final = 2
 MEMBERS_MAX: Final = 64
 VOTERS_MAX: Final = 15
 REMOVED_MAX: Final = 256
-"""Disks of removed members that are remembered, so that one that comes back is told so."""
+"""How many disk ids of removed members are remembered, so that a returning node can be told that it was removed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One member."""
+    """A voter or learner in the cluster configuration."""
 
     node_id: str
     address: str = ""
     """host:port where the other members reach it."""
     disk: str = ""
-    """Id of its data directory; empty until the leader has met it."""
+    """The id of the member's data directory; empty until the leader has connected to the member."""
     voter: bool = True
     promote: bool = False
-    """A learner that becomes a voter as soon as it has caught up."""
+    """Whether this learner becomes a voter as soon as it has caught up."""
     replaces: str = ""
     """A voter that is removed right before this learner is promoted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Register:
-    """What members said of themselves when they were met: id to (disk, address). Changes no votes."""
+    """Records the (node id, disk id, address) that members reported when they connected. Does not change the voters."""
 
     met: tuple[tuple[str, str, str], ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Readmit:
-    """A member whose disk was damaged goes on with another one: as if it were removed and added, in one change."""
+    """Readmits a member under a new disk id after disk corruption. Equivalent to a removal and an addition in one
+    change.
+    """
 
     node_id: str
     disk: str
-    """Its new one."""
+    """The member's new disk id."""
     former: tuple[str, ...]
-    """Those that it had before; none of them is admitted again."""
+    """The member's previous disk ids, which are never admitted again."""
     address: str = ""
 
 
@@ -66,21 +68,21 @@ Change = MembershipChange | Register | Readmit
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """All members, ordered by id, since log entry ``index`` (0: what the node was first started with)."""
+    """All members, sorted by id, as of log entry ``index`` (0 for the node's bootstrap configuration)."""
 
     members: tuple[Member, ...] = ()
     index: int = 0
     removed: tuple[str, ...] = ()
-    """Disks that were removed, newest last."""
+    """The disk ids of removed members, newest last."""
 
     @classmethod
     def of(cls, members: Iterable[Member | str]) -> Configuration:
-        """The one that a group begins with; a bare id is a voter."""
+        """Return a bootstrap configuration. A bare node id stands for a voter."""
         made = [Member(one) if isinstance(one, str) else one for one in members]
         return cls(tuple(sorted(made, key=lambda one: one.node_id)))
 
     def get(self, node_id: str) -> Member | None:
-        """The member of that id."""
+        """Return the member with this id, or None."""
         return next((one for one in self.members if one.node_id == node_id), None)
 
     @property
@@ -92,17 +94,19 @@ class Configuration:
         return tuple(one.node_id for one in self.members)
 
     def alone(self, node_id: str, disk: str) -> Configuration:
-        """The group of one that goes on when the quorum is lost for good. The disks of all others count as removed."""
+        """Return a single-member configuration for recovery from permanent quorum loss. All other disk ids
+        are removed.
+        """
         own = self.get(node_id)
         if own is None or own.disk not in ("", disk):
-            own = Member(node_id)  # its place, and the address, are another directory's
+            own = Member(node_id)  # the existing member and its address belong to another data directory
         disks = dict.fromkeys((*self.removed, *(one.disk for one in self.members if one.disk)))
         disks.pop(disk, None)
         return Configuration((Member(node_id, own.address, disk),), removed=tuple(disks)[-REMOVED_MAX:])
 
     # ------------------------------------------------------------ changes
     def changed(self, change: Change) -> Configuration:
-        """The next one. Raises RaftKVError (definite) that says what is wrong with the change."""
+        """Return the configuration after ``change``. Raises a definite RaftKVError if the change is invalid."""
         match change:
             case Add():
                 return self._added(change)
@@ -127,10 +131,10 @@ class Configuration:
         )
         user = next((one.node_id for one in self.members if one.address == change.address != ""), "")
         _refuse(bool(user), f"{change.address} is the address of {user}; each member needs its own")
-        _refuse(len(self.members) >= MEMBERS_MAX, f"{MEMBERS_MAX} members are the most; remove one first")
+        _refuse(len(self.members) >= MEMBERS_MAX, f"at most {MEMBERS_MAX} members are allowed; remove one first")
         if change.replaces:
             old = self.get(change.replaces)
-            _refuse(old is None, f"{change.replaces}, which is to be replaced, is no member: {self.listed()}")
+            _refuse(old is None, f"{change.replaces}, which is to be replaced, is not a member: {self.listed()}")
             _refuse(not change.promote, "a member that replaces another one has to become a voter")
         new = Member(change.node_id, change.address, "", False, change.promote, change.replaces)
         return self._with((*self.members, new))
@@ -138,7 +142,7 @@ class Configuration:
     def _removed(self, change: Remove) -> Configuration:
         old = self.get(change.node_id)
         if old is None:
-            raise RaftKVError(f"{change.node_id} is no member; the members are: {self.listed()}")
+            raise RaftKVError(f"{change.node_id} is not a member; the members are: {self.listed()}")
         _refuse(self.voters == (change.node_id,), f"{change.node_id} is the last voter; without it there is no cluster")
         left = self._with(
             replace(one, replaces="") if one.replaces == old.node_id else one
@@ -152,9 +156,9 @@ class Configuration:
     def _promoted(self, change: Promote) -> Configuration:
         old = self.get(change.node_id)
         if old is None:
-            raise RaftKVError(f"{change.node_id} is no member; the members are: {self.listed()}")
+            raise RaftKVError(f"{change.node_id} is not a member; the members are: {self.listed()}")
         _refuse(old.voter, f"{change.node_id} is a voter already")
-        _refuse(len(self.voters) >= VOTERS_MAX, f"{VOTERS_MAX} voters are the most; remove one first")
+        _refuse(len(self.voters) >= VOTERS_MAX, f"at most {VOTERS_MAX} voters are allowed; remove one first")
         new = replace(old, voter=True, promote=False, replaces="")
         return self._with(new if one is old else one for one in self.members)
 
@@ -168,11 +172,11 @@ class Configuration:
         )
 
     def _readmitted(self, change: Readmit) -> Configuration:
-        """It has forgotten what it acknowledged and whom it voted for: a voter no more, until it has caught up."""
+        """Demote the member to a learner until it catches up, because it has lost its acknowledged entries and vote."""
         old = self.get(change.node_id)
         if old is None:
-            raise RaftKVError(f"{change.node_id} is no member; the members are: {self.listed()}")
-        _refuse(self.voters == (change.node_id,), f"{change.node_id} is the last voter; nobody has what it lost")
+            raise RaftKVError(f"{change.node_id} is not a member; the members are: {self.listed()}")
+        _refuse(self.voters == (change.node_id,), f"{change.node_id} is the last voter; no other voter has its data")
         new = replace(
             old,
             disk=change.disk,
@@ -185,18 +189,18 @@ class Configuration:
         return replace(self._with(new if one is old else one for one in self.members), removed=removed[-REMOVED_MAX:])
 
     def listed(self) -> str:
-        """For messages: ``n1, n2, n4 (learner)``."""
+        """Format the members for messages, as in ``n1, n2, n4 (learner)``."""
         return ", ".join(one.node_id if one.voter else f"{one.node_id} (learner)" for one in self.members) or "none"
 
     # ------------------------------------------------------------ bytes
     def encode(self) -> bytes:
-        """The payload of its log entry. The index is the entry's own."""
+        """Return the log entry payload. The index is omitted because it is the entry's own."""
         body = {"members": [asdict(one) for one in self.members], "removed": list(self.removed)}
         return bytes([CONFIGURATION]) + json.dumps(body, separators=(",", ":"), sort_keys=True).encode()
 
     @classmethod
     def decode(cls, payload: bytes, index: int) -> Configuration:
-        """The other way round. Raises InvariantError on what :meth:`encode` did not write."""
+        """Parse a log entry payload. Raises InvariantError if it is not a valid configuration."""
         try:
             if payload[0] != CONFIGURATION:
                 raise ValueError(f"kind {payload[0]}")
@@ -204,10 +208,10 @@ class Configuration:
             members = tuple(map(_decode_member, body["members"]))
             removed = tuple(body["removed"])
             if {*map(type, removed)} - {str}:
-                raise TypeError("a removed disk is no text")
+                raise TypeError("a removed disk id is not a string")
             return cls(members, index, removed)
         except (ValueError, TypeError, KeyError, IndexError, RecursionError) as error:
-            msg = f"entry {index} is no configuration: {error!r}"
+            msg = f"entry {index} is not a configuration: {error!r}"
             raise InvariantError(msg) from error
 
 
@@ -215,10 +219,10 @@ _PLAIN: Final = Member("")
 
 
 def _decode_member(fields: dict[str, object]) -> Member:
-    """Raises TypeError when a field is unknown, or has another type than it should."""
+    """Build a Member. Raises TypeError if a field is unknown or has the wrong type."""
     member = Member(**fields)  # type: ignore[arg-type]  # checked on the next line, by the types of the defaults
     if any(type(value) is not type(getattr(_PLAIN, name)) for name, value in asdict(member).items()):
-        raise TypeError(f"a member with a field of another type: {fields}")
+        raise TypeError(f"a member has a field of the wrong type: {fields}")
     return member
 
 
@@ -231,14 +235,14 @@ def _refuse(condition: bool, message: str) -> None:
         raise RaftKVError(message)
 
 
-# -------------------------------------------------------------------- beside a snapshot
+# -------------------------------------------------------------------- snapshot metadata
 
 _WRAPPED: Final = b"\xc5"
 """First byte of a snapshot's ``extra`` that carries a configuration; older ones hold the entry's payload alone."""
 
 
 def wrap(configuration: Configuration, payload: bytes) -> bytes:
-    """What a snapshot carries beside the state: the configuration as of its last entry, and that entry's payload."""
+    """Encode a snapshot's ``extra`` field: the configuration as of its last entry, and that entry's payload."""
     head = configuration.encode()
     return b"".join((
         _WRAPPED, len(head).to_bytes(4, "big"), configuration.index.to_bytes(8, "big"), head, payload,
@@ -246,7 +250,7 @@ def wrap(configuration: Configuration, payload: bytes) -> bytes:
 
 
 def unwrap(extra: bytes) -> tuple[Configuration | None, bytes]:
-    """(configuration or None in a snapshot of an older version, payload of the last entry)."""
+    """Decode a snapshot's ``extra`` field into (configuration, last entry's payload). Older snapshots give None."""
     if extra[:1] != _WRAPPED:
         return None, extra
     size, index = int.from_bytes(extra[1:5], "big"), int.from_bytes(extra[5:13], "big")

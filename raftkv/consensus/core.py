@@ -1,4 +1,4 @@
-"""What the guards share: one member's engine, log and ways out. Each guard gets it and keeps its own state."""
+"""State shared by the guards of one member: the engine, the log and the outgoing transport."""
 
 from __future__ import annotations
 
@@ -15,35 +15,35 @@ if TYPE_CHECKING:
 
 
 class Wire(Protocol):
-    """Sends to other members; may lose, never blocks."""
+    """Sends messages to peers. Never blocks, and may drop messages."""
 
     def send(self, peer: str, message: Message) -> bool:
-        """False when it was certainly not sent (no link, or its buffer is full)."""
+        """Send ``message``. Return False if it was definitely not sent (no link, or the link's buffer is full)."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Seconds. ``heartbeat_s`` must be well below ``election_min_s``."""
+    """Raft timeouts in seconds. ``heartbeat_s`` must be well below ``election_min_s``."""
 
     heartbeat_s: float = 0.05
     election_min_s: float = 0.4
     election_max_s: float = 0.8
     request_s: float = 5.0
-    """After so long a proposal or a read gets an answer: unknown, or failed."""
+    """The request timeout. After it a proposal's outcome is reported as unknown, and a read fails."""
     stall_s: float = 2.0
-    """A leader whose log has been waiting for its disk for so long hands over; 0: never."""
+    """A leader whose log sync has been stalled for this long transfers leadership. 0 disables the check."""
     read_lease: bool = False
-    """A leader may answer reads without a round for a while after one (:mod:`raftkv.consensus.lease`)."""
+    """Whether a leader may serve reads under a lease, without a quorum round (:mod:`raftkv.consensus.lease`)."""
 
 
 @dataclass(slots=True)
 class Core:
-    """Wired up by :class:`raftkv.consensus.replica.Replica`."""
+    """The state that all guards of a member share. :class:`raftkv.consensus.replica.Replica` constructs it."""
 
     node_id: str
     peers: tuple[str, ...]
-    """The other voting members, sorted, by the newest configuration in the log."""
+    """The other voters in the latest configuration in the log, sorted."""
     timing: Timing
     log: WriteAheadLog
     journal: JournalAdapter
@@ -54,43 +54,44 @@ class Core:
     engine: Engine = field(init=False)
     transport: EngineTransport = field(init=False)
     learners: tuple[str, ...] = ()
-    """The other members without a vote, sorted."""
+    """The other non-voting members, sorted."""
     votes: bool = True
     """Whether this node is a voter."""
     disk: str = ""
-    """Id of its data directory; empty where nobody asks."""
+    """The id of this node's data directory; empty where disk ids are not checked."""
     former: tuple[str, ...] = ()
-    """Ids that the directory had before what it held was damaged."""
+    """The disk ids that the data directory had before it was corrupted."""
     halted: str = ""
     apply_paused: str = ""
-    """Why no entry is applied; empty while entries are. The replica keeps replicating and voting meanwhile."""
+    """The reason why apply is paused, or an empty string. A paused replica keeps replicating and voting."""
     state_invalid: bool = False
-    """The state is half changed or known to be wrong, so it must not be read or snapshotted. Apply is paused, too."""
+    """Whether the state is partially updated or known to be wrong. If so, reads, snapshots and apply are suspended."""
     changed: bool = True
-    """Something changed that the next tick has to act on with all it does."""
+    """Whether the next tick must be a full tick because some state has changed."""
     may_commit: bool = False
-    """An acknowledgement arrived, or counts now, that the commit index may follow."""
+    """Whether a new or newly durable acknowledgement may allow the commit index to advance."""
     awaits_disk: bool = True
-    """Somebody on the loop is to be told when more of the log is durable. The log's thread looks at this after each
-    round; so who sets it then asks for a round, or looks once more how far the log is."""
+    """Whether the event loop must be notified when the durable index advances. The log's sync thread reads this flag
+    after each sync, so code that sets it must then request a sync or re-check the durable index.
+    """
     counters: dict[str, int] = field(default_factory=dict)
     """How often each guard had to act, for metrics and simulation coverage."""
 
     def halt(self, reason: str) -> None:
-        """Stop for good: nothing is acknowledged, counted or voted from now on. The first reason stays."""
+        """Stop acknowledging, committing and voting permanently. Only the first reason is kept."""
         self.halted = self.halted or reason
         self.changed = True
 
     def count(self, what: str) -> None:
-        """Note that a guard acted."""
+        """Increment the guard counter ``what``."""
         self.counters[what] = self.counters.get(what, 0) + 1
 
     def deliver(self, peer: str, message: Deliver) -> None:
-        """Hand a message of ``peer`` to the engine."""
+        """Deliver a message from ``peer`` to the engine."""
         self.transport.deliver(self.engine.nodes[peer], message)
 
     def use(self, configuration: Configuration) -> bool:
-        """From now on these are the members. True when other nodes vote than before."""
+        """Switch to ``configuration``. Return True if the set of other voters changed."""
         own = configuration.get(self.node_id)
         others = [one for one in configuration.members if one is not own]
         self.votes = own is not None and own.voter and self.is_own(own.disk)
@@ -101,14 +102,14 @@ class Core:
         return changed
 
     def is_own(self, disk: str) -> bool:
-        """Whether the place of a member with this disk is this node's: not that of its life
-        before its disk was damaged.
+        """Return whether a member with this disk id is this node, rather than its incarnation before disk
+        corruption.
         """
         return disk == self.disk or not self.disk or (not disk and not self.former)
 
     @property
     def voters(self) -> tuple[str, ...]:
-        """All that vote, sorted."""
+        """All voters, sorted."""
         return tuple(sorted((*self.peers, self.node_id))) if self.votes else self.peers
 
     @property
@@ -118,7 +119,7 @@ class Core:
 
     @property
     def alone(self) -> bool:
-        """Whether this node is the only voter: what is durable here is committed."""
+        """Whether this node is the only voter, in which case locally durable entries are committed."""
         return self.votes and not self.peers
 
     @property
@@ -132,7 +133,7 @@ class Core:
 
     @property
     def wants_tick(self) -> bool:
-        """Whether a tick is of use now. Without it a message costs none: the timer's suffices."""
+        """Whether a tick has work to do now. Otherwise no tick follows a message, and the periodic tick suffices."""
         return self.changed or self.may_commit or (self.committed > self.applied and not self.apply_paused)
 
     @property
@@ -141,7 +142,7 @@ class Core:
         engine = self.engine
         commit: int = engine.raftCommitIndex
         applied: int = engine.raftLastApplied
-        return commit if commit > applied else applied  # noqa: FURB136 -- asked for twice a message; max() costs more
+        return commit if commit > applied else applied  # noqa: FURB136 -- called twice per message; max() is slower
 
     @property
     def applied(self) -> int:

@@ -1,11 +1,10 @@
-"""Nothing is acknowledged or counted before it is on disk: the durability guard.
+"""The durability guard: no entry is acknowledged or counted towards a commit before it is on disk.
 
-Fault 3 of consensus.md: the engine acknowledges from memory, so that a power cut loses what clients were told is safe.
+pysyncobj acknowledges entries from memory, so a power loss could lose acknowledged writes (consensus.md, fault 3).
 
-Writing the log and sending overlap, so there are two gates. A follower's reply waits until what it covers is durable
-there. A leader, which the engine always counts as one holder of every entry, gets its followers'
-acknowledgements only up to what is durable at the leader itself. Terms and votes do not pass here: the journal writes
-them synchronously, for they are rare.
+Log writes overlap with replication, so there are two checks. A follower holds its reply until the entries it covers are
+durable. A leader, which the engine always counts as holding every entry, caps its followers' acknowledgements at its
+own durable index. Terms and votes bypass this guard: they change rarely, so the journal syncs them immediately.
 """
 
 from __future__ import annotations
@@ -38,15 +37,15 @@ class DurabilityGuard:
         return True
 
     def on_durable(self) -> None:
-        """The log got further: let go what waited for it."""
+        """Release the replies and acknowledgements that were waiting for the log to become durable."""
         self.let_go(self._send)
         self.pass_on_all()
 
     def let_go(self, send: Callable[[str, AppendReply], bool]) -> bool:
-        """Send the replies that are durable by now, in order. False: ``send`` did not take one, and it is held on.
+        """Send the held replies that are now durable, in order. Return False if ``send`` refused one, which stays held.
 
-        The log's thread does this after each round, with a ``send`` that may be called there: a leader waits for it. The
-        term may change meanwhile, as it may while a reply is under way.
+        The log's sync thread calls this after each sync, with a thread-safe ``send``, because the leader is waiting for
+        the reply. The term may change concurrently, which is no different from a change while the reply is in flight.
         """
         core, held = self._core, self._held
         with self._letting_go:
@@ -60,38 +59,40 @@ class DurabilityGuard:
 
     def _send(self, peer: str, message: AppendReply) -> bool:
         self._core.wire.send(peer, message)
-        return True  # or lost
+        return True  # a dropped reply is not retried
 
     @property
     def awaits_disk(self) -> bool:
-        """Whether a follower's acknowledgement does not count yet, until the log gets further."""
+        """Whether a follower has acknowledged entries that are not yet durable on this leader."""
         durable = self._core.log.durable_index
         return any(acked > durable for acked in self._acked.values())
 
     def elected(self) -> None:
-        """This node leads, and has written its first entry. Alone, the engine counts that in the same step: sync it."""
+        """Sync a new leader's first entry if it is the sole voter, because the engine commits that entry
+        immediately.
+        """
         if self._core.alone:
             self._core.log.sync()
             self._core.engine.commit()
 
     def acknowledged(self, peer: str, match_index: int) -> None:
-        """A follower holds everything up to ``match_index`` durably; tell the engine what counts."""
+        """Record that ``peer`` durably holds the log up to ``match_index``, and update the engine's match index."""
         core = self._core
         if self._term != core.term:
             self._term = core.term
             self._acked.clear()
         self._acked[peer] = max(match_index, self._acked.get(peer, 0))
-        if peer in core.peers:  # a learner's count once it votes
+        if peer in core.peers:  # a learner's acknowledgements count once it is promoted
             self._pass_on(peer)
 
     def forget(self, peer: str) -> None:
-        """It is no member any more: what it acknowledged says nothing should it come back."""
+        """Discard the acknowledgements of a removed member, which are meaningless if it rejoins."""
         self._acked.pop(peer, None)
 
     def pass_on_all(self) -> None:
-        """Tell the engine again what counts: the log is durable further, or other members vote."""
+        """Update the engine's match index for every voter, after the durable index or the voter set has changed."""
         core = self._core
-        # In a new term, what followers acknowledged to an earlier leadership of this node says nothing any more.
+        # Acknowledgements from an earlier term of this leader do not count.
         if core.is_leader and self._term == core.term:
             for peer in core.peers:
                 if peer in self._acked:
@@ -103,9 +104,9 @@ class DurabilityGuard:
         counted = min(acked, core.log.durable_index)
         if counted < acked:
             core.awaits_disk = True
-            counted = min(acked, core.log.durable_index)  # a round may have ended before it was to be told
+            counted = min(acked, core.log.durable_index)  # a sync may have finished before the flag was set
         if counted < core.engine.first_own:
-            return  # commits nothing yet, and the engine would read every entry up to it to see that
+            return  # commits nothing yet, and the engine would scan every entry up to it to find that out
         if counted > core.engine.raftCommitIndex:
             core.may_commit = True
         core.engine.holds(peer, counted)

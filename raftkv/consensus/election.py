@@ -1,17 +1,17 @@
-"""Who may lead: the election guard.
+"""The election guard: pre-vote, leader stickiness and election timing.
 
-Theory: Raft elects with majorities and terms. A node that was cut off counts its term up, and when it comes back its
-higher term deposes a leader that works (thesis 9.6); a leader that is cut off goes on believing (thesis 6.2).
+In basic Raft a partitioned node keeps incrementing its term, and deposes a healthy leader when it rejoins (thesis 9.6).
+A partitioned leader keeps acting as leader (thesis 6.2).
 
-Faults of the engine that this stops (consensus.md 4, 7d, 9):
+The guard works around these pysyncobj defects (consensus.md 4, 7d, 9):
 
-* no pre-vote, so a stale node deposes the leader: **pre-vote** asks first, and changes nothing where it asks;
-* a node that hears its leader votes for another one: **stickiness**, unless the leader itself handed
-  over, which is a licence for the term after its own. A restarted node has forgotten when it heard
-  the leader: it waits as if it just had;
-* an append with a low term gets no answer, so a node with a higher term is stuck outside: **term notice**;
-* 30 s of an isolated leader: **check-quorum** within one election timeout (the engine's own, set short);
-* a removed node deposes the leader: who has **no vote does not campaign**.
+* A stale node can depose the leader. **Pre-vote** polls the voters first, without changing their state.
+* A node in contact with its leader votes for other candidates. **Stickiness** refuses such votes, except for a
+  leadership transfer, which is valid only for the next term. A restarted node does not know when it last had leader
+  contact, so it assumes that it just did.
+* An append with a stale term gets no reply, so a node with a higher term cannot rejoin. It now sends a **term notice**.
+* An isolated leader stays leader for 30 s. The engine's **check-quorum** is shortened to one election timeout.
+* A removed node can depose the leader. **Non-voters never campaign.**
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftkv.consensus.messages import PreVote, PreVoteGranted, RequestVote, Term
 
 
 class ElectionGuard:
-    """Timing of elections, pre-vote, votes in and out."""
+    """Runs the election timer and pre-vote, and filters incoming and outgoing votes."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -31,38 +31,42 @@ class ElectionGuard:
         self._pre_votes: set[str] = set()
         self._votes: set[tuple[int, str]] = set()
         self._transfer_term = -1
-        """The term for which a leader told this node to campaign."""
+        """The term in which this node campaigns because of a leadership transfer."""
         self.misses_leader = False
-        """Another node's leadership is known only from messages that are older than an election timeout."""
+        """Whether the last message from the leader is older than the maximum election timeout."""
         self.elections = 0
 
     # ------------------------------------------------------------ time
     def heard_leader(self) -> None:
-        """A valid message of this term's leader arrived."""
+        """Record a valid message from the current term's leader."""
         self._contact = self._missed_from = self._core.monotonic()
         self.misses_leader = False
         self._pre_vote_term = 0
         self.restart_timer()
 
     def forgive(self, seconds: float, now: float) -> None:
-        """This node could not listen for so long: that was no silence of its leader."""
+        """Extend the election timers by ``seconds``, during which this node was paused and could not receive
+        messages.
+        """
         self._missed_from = min(now, self._missed_from + seconds)
         if self._deadline is not None:
             self._deadline = min(now + self._core.timing.election_max_s, self._deadline + seconds)
 
     def restart_timer(self) -> None:
-        """Wait a random election timeout from now."""
+        """Restart the election timer with a random timeout."""
         timing = self._core.timing
         span = timing.election_max_s - timing.election_min_s
         self._deadline = self._core.monotonic() + timing.election_min_s + span * self._core.rng.random()
 
     @property
     def hears_leader(self) -> bool:
-        """Whether it was heard within the shortest election timeout: then nobody else gets a vote."""
+        """Whether the leader sent a message within the minimum election timeout. If so, other candidates get
+        no vote.
+        """
         return self._core.monotonic() - self._contact < self._core.timing.election_min_s
 
     def tick(self) -> None:
-        """Ask for pre-votes when the leader has been silent for too long."""
+        """Start a pre-vote when the election timer expires."""
         now = self._core.monotonic()
         if now - self._missed_from >= self._core.timing.election_max_s:
             self.misses_leader = True
@@ -84,7 +88,7 @@ class ElectionGuard:
         self._campaign_if_granted()
 
     def on_pre_vote(self, peer: str, message: PreVote) -> None:
-        """Grant when no leader is heard and the other's log is at least as up to date as ours."""
+        """Grant the pre-vote if there is no recent leader contact and the candidate's log is at least as up to date."""
         core = self._core
         if message.term <= core.term:
             core.wire.send(peer, TermNotice(core.term))
@@ -109,23 +113,23 @@ class ElectionGuard:
             self._campaign()
 
     def _campaign(self) -> None:
-        """The engine's official trigger of an election at its next tick."""
+        """Make the engine start an election at its next tick, by delivering ``timeout_now``."""
         core = self._core
         self.elections += 1
         core.transport.deliver(core.engine._getLeader(), {"type": "timeout_now", "term": core.term})
 
     # ------------------------------------------------------------ votes
     def send_request(self, peer: str, term: int, last_index: int, last_term: int) -> bool:
-        """The engine asks for a vote. Its own vote was made durable by the journal before it got here."""
+        """Send the engine's RequestVote. The journal has already made this node's own vote durable."""
         return self._core.wire.send(peer, RequestVote(term, last_index, last_term, term == self._transfer_term))
 
     def send_vote(self, peer: str, term: int) -> bool:
-        """The engine grants a vote; durable already (journal.setCurrentTerm syncs)."""
+        """Send a vote that the engine granted. The vote is already durable, because journal.setCurrentTerm syncs."""
         self.restart_timer()
         return self._core.wire.send(peer, Vote(term))
 
     def on_request_vote(self, peer: str, message: RequestVote) -> None:
-        """Ignored while this node leads or hears a leader, unless that leader hands over."""
+        """Pass the request to the engine, unless this node leads or has leader contact and it is not a transfer."""
         core = self._core
         if not message.transfer and (core.engine.is_leader or self.hears_leader):
             core.count("sticky")
@@ -141,7 +145,7 @@ class ElectionGuard:
         )
 
     def on_vote(self, peer: str, message: Vote) -> None:
-        """Count each voter once a term: a repeated message is not a second vote."""
+        """Pass a vote to the engine, at most once per voter and term, so that duplicates are not counted."""
         vote = (message.term, peer)
         if peer in self._core.peers and vote not in self._votes:
             self._votes = {one for one in self._votes if one[0] >= message.term} | {vote}
@@ -149,7 +153,7 @@ class ElectionGuard:
 
     # ------------------------------------------------------------ terms
     def adopt_term(self, peer: str, term: int) -> None:
-        """Step down into a higher term: a request for a vote that nobody could grant makes the engine do it."""
+        """Make the engine step down into a higher term, by delivering a vote request that can never be granted."""
         if term > self._core.term:
             self._core.count("term_adopted")
             self._core.deliver(peer, {"type": "request_vote", "term": term, "last_log_index": 0, "last_log_term": -1})
@@ -158,7 +162,7 @@ class ElectionGuard:
         self.adopt_term(peer, message.term)
 
     def on_timeout_now(self, peer: str, message: TimeoutNow) -> None:
-        """The leader hands over to this node."""
+        """Campaign immediately, because the leader is transferring leadership to this node."""
         core = self._core
         if message.term >= core.term and peer == core.engine.leader_id and core.votes:
             self._transfer_term = message.term + 1

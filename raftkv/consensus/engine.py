@@ -1,7 +1,7 @@
-"""pysyncobj's state machine of Raft, with its doors to the world replaced.
+"""pysyncobj's Raft state machine, with its I/O and timers replaced.
 
-What stays the engine's: terms and votes, roles, the commit rule, check-quorum, the follower's side of an append.
-What is ours: the log, sending entries (:mod:`raftkv.consensus.replication`), elections' timing, snapshots, apply.
+The engine keeps terms and votes, roles, the commit rule, check-quorum and the follower's side of AppendEntries. This
+package supplies the log, replication (:mod:`raftkv.consensus.replication`), election timing, snapshots and apply.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from raftkv.replicator import Role
 if TYPE_CHECKING:
     from raftkv.consensus.journal import JournalAdapter
 
-logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)  # what it says of value, the guards say with context
+logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)  # the guards log the useful events, with context
 
 NEVER_S: Final = 1e9
 """The engine's own election timer must never fire: the election guard decides."""
 
 _ROLES: Final[tuple[Role, ...]] = ("follower", "candidate", "leader")
-"""By the engine's number of a state."""
+"""Roles, indexed by the engine's state number."""
 _LEADER: Final = _ROLES.index("leader")
 
 Deliver = dict[str, Any]
@@ -48,11 +48,11 @@ class EngineTransport(Transport):
         return self._outgoing(node.id, message)
 
     def deliver(self, node: Node | None, message: Deliver) -> None:
-        """Hand a message to the engine as if ``node`` had sent it."""
+        """Deliver a message to the engine as if ``node`` had sent it."""
         self._onMessageReceived(node, message)
 
     def connected(self, node: Node) -> None:
-        """Say that ``node`` can be reached."""
+        """Notify the engine that ``node`` is reachable."""
         self._onNodeConnected(node)
 
     def destroy(self) -> None:
@@ -60,7 +60,7 @@ class EngineTransport(Transport):
 
 
 def configuration(*, heartbeat_s: float, fallback_s: float, snapshot_file: str | None) -> SyncObjConf:
-    """The engine's settings: no thread, no sockets, no timers of its own."""
+    """Return engine settings that disable its thread, sockets and timers."""
     conf = SyncObjConf(
         autoTick=False,
         appendEntriesUseBatch=True,  # False would add a pipe and a write for each proposal
@@ -85,7 +85,7 @@ def _unused(*_: object) -> None:
 
 
 class _Nodes(dict[str, Node]):
-    """The engine's name of a member, made when it is first met."""
+    """Maps node ids to the engine's Node objects, creating each on first use."""
 
     def __missing__(self, peer: str) -> Node:
         made = self[peer] = Node(peer)
@@ -123,32 +123,32 @@ class Engine(SyncObj):
         self._poller = NullPoller()
         self._connect = transport.connected
         for node in self.nodes.values():
-            self._connect(node)  # the links decide what is reachable; the engine need not care
+            self._connect(node)  # the transport tracks reachability; the engine treats all nodes as connected
 
     def use_serializer(self, serializer: object) -> None:
         """Replace the engine's snapshot code."""
         self._SyncObj__serializer = serializer
 
     def forget_snapshot(self) -> None:
-        """Take another snapshot when asked, even of the entry that the last one ends with."""
+        """Allow a new snapshot at the same index as the previous one."""
         self._SyncObj__lastSerializedEntry = 0
 
     def skip_to(self, index: int) -> None:
-        """The state machine was replaced by a snapshot that ends at the committed entry ``index``: apply goes on there."""
+        """Continue applying after ``index``, the last entry of a snapshot that has replaced the state machine."""
         self._SyncObj__raftLastApplied = index
 
     def use_voters(self, others: Iterable[str], now: float) -> None:
-        """From now on these vote beside this node (fault 7 of consensus.md: not the engine's own membership code)."""
+        """Set the other voters, bypassing the engine's own membership code (consensus.md, fault 7)."""
         before = self.otherNodes
         voters = [self.nodes[peer] for peer in others]
         self._SyncObj__updateClusterConfiguration(voters)
         for node in voters:
             if node not in before:
                 self._connect(node)
-                # A leader counts who answered lately: one that has just come to vote has not had its chance yet.
+                # Check-quorum counts recent replies, and a new voter has had no chance to reply yet.
                 self._SyncObj__lastResponseTime[node] = now
 
-    # ------------------------------------------------------------ what the engine calls
+    # ------------------------------------------------------------ called by the engine
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802 -- mangled name of the engine's method
         self.apply()
         return False
@@ -159,15 +159,15 @@ class Engine(SyncObj):
     def _checkCommandsToApply(self) -> None:  # noqa: N802 -- the engine's name
         """Proposals go to the log directly (:meth:`Replica.propose`); the engine's queue is not used."""
 
-    # ------------------------------------------------------------ what we ask of it
-    # Asked for at every message: as the engine's own properties, without a call into Python for each.
+    # ------------------------------------------------------------ called by the guards
+    # Read for every message, so these override the engine's properties with versions that avoid a Python call.
     raftCurrentTerm = property(attrgetter("_SyncObj__raftCurrentTerm"))  # noqa: N815 -- the engine's name
     raftCommitIndex = property(attrgetter("_SyncObj__raftCommitIndex"))  # noqa: N815 -- the engine's name
     raftLastApplied = property(attrgetter("_SyncObj__raftLastApplied"))  # noqa: N815 -- the engine's name
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node believes to lead."""
+        """Whether this node considers itself the leader."""
         return bool(self._SyncObj__raftState == _LEADER)
 
     @property
@@ -183,29 +183,31 @@ class Engine(SyncObj):
 
     @property
     def first_own(self) -> int:
-        """The first entry of the newest term that this node leads or led; 0 before it ever did."""
+        """The index of the no-op entry of the last term in which this node was leader, or 0 if it never was."""
         return int(self._SyncObj__noopIDx or 0)
 
     def heard(self, peer: str, now: float) -> None:
-        """``peer``, a voter, answered this leader: check-quorum counts who did so lately."""
+        """Record a reply from the voter ``peer`` for check-quorum."""
         self._SyncObj__lastResponseTime[self.nodes[peer]] = now
 
     def forgive(self, seconds: float, now: float) -> None:
-        """Nobody could be heard for so long: that was no silence of the others."""
+        """Extend the check-quorum timers by ``seconds``, during which this node was paused and could not receive
+        replies.
+        """
         answered = self._SyncObj__lastResponseTime
         for node, when in answered.items():
             answered[node] = min(now, when + seconds)
 
     def holds(self, peer: str, index: int) -> None:
-        """``peer``, a voter, has everything up to ``index``, and may be counted for it."""
+        """Raise the match index of the voter ``peer`` to ``index``."""
         node, matches = self.nodes[peer], self._SyncObj__raftMatchIndex
         matches[node] = max(matches[node], index)
 
     def commit(self) -> None:
-        """On a leader: commit the highest entry that a majority holds, if it is of this term (Raft paper, figure 2).
+        """On a leader, commit the highest entry that a majority holds, if it is of this term (Raft paper, figure 2).
 
-        What a tick of the engine does, too, but that reads every entry on the way: seconds for a leader that was
-        elected with a long log.
+        The engine's tick does the same, but reads every entry on the way, which takes seconds for a leader that was
+        elected with a long uncommitted log.
         """
         if self.is_leader:
             matches = sorted(self._SyncObj__raftMatchIndex[node] for node in self.otherNodes)
@@ -214,7 +216,7 @@ class Engine(SyncObj):
                 self._SyncObj__raftCommitIndex = held
 
     def apply(self) -> None:
-        """Apply what is committed, or a slice of it: the next call goes on."""
+        """Apply committed entries until ``may_apply`` returns False. The next call continues from there."""
         applied, commit = self.raftLastApplied, self.raftCommitIndex
         if commit > applied and self.may_apply():
             self.applying = (self.raftCurrentTerm, commit)
@@ -226,5 +228,5 @@ class Engine(SyncObj):
                     return
 
     def role(self) -> Role:
-        """leader, follower or candidate."""
+        """Return "leader", "follower" or "candidate"."""
         return _ROLES[int(self.getStatus()["state"])]

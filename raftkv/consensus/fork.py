@@ -1,4 +1,4 @@
-"""Work on the whole state in a forked child (:mod:`raftkv.forked`): snapshots and digests, each one at a time."""
+"""Writes snapshots and computes digests in forked children (:mod:`raftkv.forked`), at most one of each at a time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftkv import forked
 from raftkv.errors import BadValue, BadValuesError
 
 MAILBOX_BYTES: Final = 256 * 1024
-"""Holds the longest list of bad values."""
+"""Large enough for the longest list of bad values."""
 _LENGTH_BYTES: Final = 4
 
 T = TypeVar("T")
@@ -26,7 +26,7 @@ class _File(Protocol):
 
 
 class _Mailbox(Generic[T]):
-    """Memory shared with a child, which leaves one value in it. Unlike a pipe it never blocks the child."""
+    """Shared memory through which a child returns one value. Unlike a pipe, it never blocks the child."""
 
     def __init__(self, kind: type[T]) -> None:
         self._kind = kind
@@ -35,10 +35,10 @@ class _Mailbox(Generic[T]):
     def put(self, value: T) -> None:
         data = msgspec.msgpack.encode(value)
         self._memory[_LENGTH_BYTES : _LENGTH_BYTES + len(data)] = data
-        self._memory[:_LENGTH_BYTES] = len(data).to_bytes(_LENGTH_BYTES)  # last: the child may be killed
+        self._memory[:_LENGTH_BYTES] = len(data).to_bytes(_LENGTH_BYTES)  # written last, in case the child is killed
 
     def take(self) -> T | None:
-        """What the child, which has ended, left."""
+        """Return and clear the value that the exited child left, or None if it left none."""
         length = int.from_bytes(self._memory[:_LENGTH_BYTES])
         self._memory[:_LENGTH_BYTES] = bytes(_LENGTH_BYTES)
         data = self._memory[_LENGTH_BYTES : _LENGTH_BYTES + length]
@@ -46,8 +46,10 @@ class _Mailbox(Generic[T]):
 
 
 class ForkedWriter:
-    """One snapshot at a time. ``begin(index, term, extra)`` opens the file, in the child; ``adopt`` of the same tells
-    the parent's store of the file when it is complete.
+    """Writes one snapshot at a time in a forked child.
+
+    ``begin(index, term, extra)`` opens the file in the child. ``adopt``, with the same arguments, registers the
+    completed file with the parent's store.
     """
 
     def __init__(
@@ -56,7 +58,7 @@ class ForkedWriter:
         adopt: Callable[[int, int, bytes], object],
         discard: Callable[[int, int, bytes], object],
     ) -> None:
-        """``discard`` deletes what a child that failed left."""
+        """``discard`` deletes the partial file of a failed child."""
         self._begin = begin
         self._adopt = adopt
         self._discard = discard
@@ -65,17 +67,17 @@ class ForkedWriter:
         self._writing = (0, 0, b"")
         self._mailbox = _Mailbox(list[BadValue])
         self.failure: OSError | BadValuesError | None = None
-        """Why the last one failed, when the system refused it or values could not be written."""
+        """Why the last snapshot failed, if the cause was an operating system error or unserializable values."""
 
     @property
     def running(self) -> bool:
-        """A child is writing, or has finished and was not polled yet."""
+        """Whether a child is writing, or has finished and has not been polled yet."""
         return self._child != 0 or self._refused is not None
 
     def start(self, index: int, term: int, extra: bytes, chunks: Callable[[], Iterable[bytes]]) -> None:
-        """Fork.
+        """Fork a child that writes the snapshot.
 
-        Where the machine cannot (memory, a limit on processes) the snapshot has failed: :meth:`poll` says so.
+        If the fork fails (out of memory, process limit), :meth:`poll` reports a failed snapshot.
         """
         self._writing = (index, term, extra)
 
@@ -95,9 +97,9 @@ class ForkedWriter:
             self._refused = OSError(error.errno, f"no process can be started for it: {error.strerror}")
 
     def poll(self) -> bool | None:
-        """None while the child runs, then once whether it succeeded.
+        """Return None while the child runs, then, once, whether it succeeded.
 
-        Raises nothing: a snapshot may fail, its node not.
+        Never raises, because a failed snapshot must not stop the node.
         """
         if self._refused is not None:
             self.failure, self._refused = self._refused, None
@@ -112,12 +114,12 @@ class ForkedWriter:
         bad = self._mailbox.take()
         if status != 0 or bad:
             self.failure = BadValuesError(bad) if bad else forked.failure(status)
-            with suppress(OSError):  # the next one writes over it, and a start deletes it
+            with suppress(OSError):  # the next snapshot overwrites the file, and a restart deletes it
                 self._discard(*written)
             return False
         try:
             self._adopt(*written)
-        except OSError as error:  # too many open files, say
+        except OSError as error:  # for example, too many open files
             self.failure = error
             return False
         self.failure = None
@@ -133,7 +135,7 @@ class ForkedDigester:
         on_bad_values: Callable[[list[BadValue]], None],
         on_failure: Callable[[str], None],
     ) -> None:
-        """``compute`` runs in the child. ``on_bad_values`` is called after every digest, also with none."""
+        """``compute`` runs in the child. ``on_bad_values`` is called after every digest, even with an empty list."""
         self._compute = compute
         self._on_bad_values = on_bad_values
         self._on_failure = on_failure
@@ -143,11 +145,11 @@ class ForkedDigester:
 
     @property
     def running(self) -> bool:
-        """A child is at work, or has finished and was not polled yet."""
+        """Whether a child is computing, or has finished and has not been polled yet."""
         return self._child != 0
 
     def start(self) -> None:
-        """Fork. If the machine cannot, this digest has failed."""
+        """Fork a child that computes the digest. A failed fork is reported through ``on_failure``."""
         began = time.thread_time()
         try:
             self._child = forked.start("digest", lambda: self._mailbox.put((*self._compute(), time.process_time())))
@@ -156,7 +158,7 @@ class ForkedDigester:
         self._fork_s = time.thread_time() - began
 
     def poll(self) -> int | None:
-        """The digest, once, when the child has ended with one."""
+        """Return the digest once, after the child has exited successfully. Otherwise return None."""
         status = forked.ended(self._child)
         if status is None:
             return None

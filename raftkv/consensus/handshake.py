@@ -1,4 +1,4 @@
-"""The messages of the link handshake (:mod:`raftkv.consensus.links`), and the ways in which it fails."""
+"""Messages and errors of the peer handshake (:mod:`raftkv.consensus.links`)."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from raftkv.versions import V1, V3
 
 HANDSHAKE_BYTES_MAX: Final = 4096
 REPAIRING: Final = "repairing"
-"""The refusal of a damaged node, until the leader takes it back."""
+"""The refusal that a node with a corrupted disk gets until the leader readmits it."""
 V3_FLAGS: Final = ("analytics", "channels", "parting", "users", "memory")
-"""Releases before cluster version 4 announce no version. Those that support version 3 send these flags, and look for them."""
+"""Releases before cluster version 4 announce no version. Those that support version 3 send and expect these flags."""
 
 _LENGTH: Final = struct.Struct("!I")
 
 
 class HandshakeError(RaftKVError):
-    """The other side is not of this cluster, or says that we are not; ``refusal``: why this node has no place in it."""
+    """The peer handshake failed. ``refusal`` is the peer's reason for not admitting this node, if it gave one."""
 
     def __init__(self, message: str, refusal: str = "") -> None:
         super().__init__(message)
@@ -28,12 +28,12 @@ class HandshakeError(RaftKVError):
 
     @property
     def passes(self) -> bool:
-        """Whether nobody has to do anything: a damaged member is about to be taken back."""
+        """Whether the error resolves itself, because a member with a corrupted disk is about to be readmitted."""
         return self.refusal == REPAIRING
 
 
 class NotAdmittedError(HandshakeError):
-    """The other side has no place in the cluster any more; ``verdict``: why."""
+    """The peer is no longer admitted to the cluster. ``verdict`` is the reason."""
 
     def __init__(self, peer: str, verdict: str) -> None:
         says = "has no place in the cluster" if verdict != REPAIRING else "takes the place of a damaged one"
@@ -46,7 +46,7 @@ class NotAdmittedError(HandshakeError):
 
 
 def versions_of(hello: dict[str, Any]) -> tuple[int, int]:
-    """The cluster version that a peer supports, and the one that it lets the cluster rise to."""
+    """Return the highest cluster version that a peer supports, and the highest that it allows the cluster to use."""
     version, limit, flags = map(hello.get, ("supports", "limit", "speaks"))
     if isinstance(version, int) and isinstance(limit, int) and V1 <= limit <= version:
         return version, limit
@@ -55,7 +55,7 @@ def versions_of(hello: dict[str, Any]) -> tuple[int, int]:
 
 
 def pack_message(value: dict[str, Any]) -> bytes:
-    """One message: its length, then JSON."""
+    """Encode a handshake message as length-prefixed JSON."""
     body = json.dumps(value).encode()
     return _LENGTH.pack(len(body)) + body
 
@@ -63,9 +63,9 @@ def pack_message(value: dict[str, Any]) -> bytes:
 async def read_message(
     reader: asyncio.StreamReader, *, proven: bool = False, with_proof: bool = False
 ) -> dict[str, Any]:
-    """A message of the handshake. Raises HandshakeError for one that says why not, unless it comes ``with_proof``.
+    """Read a handshake message. Raises HandshakeError for an error message, unless ``with_proof`` and it has a proof.
 
-    Only who has proven to know the secret may say that this node has no place in the group, at which it stops.
+    A refusal can stop this node, so it is honoured only if the peer has ``proven`` that it knows the secret.
     """
     (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
     if length > HANDSHAKE_BYTES_MAX:

@@ -1,7 +1,7 @@
-"""Whether it is hopeless to wait for a leader here, because too few of the voters are heard to elect one.
+"""Detects that this node is isolated: it can reach too few voters to elect a leader.
 
-The cluster may go on elsewhere: a client that is told so at once asks another node, in place of waiting for its deadline. A
-node that has never known a leader waits for the others to start.
+The cluster may still be available elsewhere, so clients get an immediate error and can try another node instead of
+waiting for their deadline. A node that has never known a leader keeps waiting for its peers to start.
 """
 
 from __future__ import annotations
@@ -12,22 +12,24 @@ from raftkv.consensus.core import Core
 from raftkv.consensus.replication import Replication
 
 PATIENCE_S: Final = 1.0
-"""Without a majority; an election may take longer where its timeout is longer."""
+"""How long a node must lack a majority to count as isolated. A longer election timeout takes precedence."""
 
 
 class Isolation:
-    """Of one member. :meth:`look` is called at each tick."""
+    """Tracks whether this node is isolated. :meth:`update` is called on every tick."""
 
     def __init__(self, core: Core, replication: Replication) -> None:
         self._core = core
         self._replication = replication
         self._met = False
-        """It has known a leader."""
+        """Whether this node has ever known a leader."""
         self._since: float | None = None
         self.hopeless = False
 
     def look(self, leader: str) -> bool:
-        """``leader``: who leads, if that is known. Whether it has just become hopeless to wait for one."""
+        """Update the state, given the current leader (empty if unknown). Return True if this node just became
+        isolated.
+        """
         core, before = self._core, self.hopeless
         if leader or not self._met:
             self._met = self._met or bool(leader)

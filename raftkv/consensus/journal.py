@@ -1,12 +1,12 @@
 # ruff: noqa: N802, N803 -- the names of the engine's Journal interface
-"""The engine's view of our write-ahead log.
+"""Adapts the write-ahead log to pysyncobj's Journal interface.
 
-Fault 3 of ``consensus.md``: the engine's own journal is never synced and is changed in place. Here it is an
-append-only, checksummed log; term and vote are on disk before they are used, and the commit index is volatile,
-as in the Raft paper.
+The engine's own journal is modified in place and never synced (``consensus.md``, fault 3). This one is an append-only,
+checksummed log. The term and vote are on disk before they are used, and the commit index is volatile, as in the Raft
+paper.
 
-Raft's invariants of a log are asserted here, always: indices have no gaps, terms never go back, one vote a term,
-nothing committed is cut. A breach is a bug or a damaged file; the node stops and names the evidence.
+Raft's log invariants are always asserted here: indices have no gaps, terms never decrease, there is one vote per term,
+and committed entries are never truncated. A violation means a bug or a corrupt file, so the node stops and reports it.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from raftkv.errors import InvariantError
 
 SLICE_ENTRIES_MAX = 64
 SLICE_BYTES_MAX = 128 * 1024
-"""A slice gives about so much; the engine asks again for the rest. It applies one slice a tick, so that a follower
-that has much to apply still acknowledges what arrives meanwhile."""
+"""The approximate size limit of a slice; the engine requests the rest later. One slice is applied per tick, so a
+follower with a large apply backlog still acknowledges new entries.
+"""
 
 NOTHING_KEPT = 1 << 62
 REGULAR: Final = 0
@@ -30,7 +31,7 @@ REGULAR: Final = 0
 
 
 class HardState(Protocol):
-    """What must survive a restart besides the entries."""
+    """The Raft state that must survive a restart, besides the entries."""
 
     @property
     def term(self) -> int: ...
@@ -39,7 +40,7 @@ class HardState(Protocol):
 
 
 class WriteAheadLog(Protocol):
-    """What consensus needs of :class:`persistence.wal.Log` (a simulated one serves as well)."""
+    """The part of :class:`persistence.wal.Log` that consensus uses. The simulated log implements it too."""
 
     @property
     def first_index(self) -> int: ...
@@ -86,25 +87,25 @@ def _ignore(*_: object) -> None:
 
 
 class JournalAdapter(Journal):
-    """pysyncobj's Journal on a WriteAheadLog.
+    """Implements pysyncobj's Journal on a WriteAheadLog.
 
-    The engine addresses entries by their position after the first one. ``view_first`` lets it see the log from
-    a later entry on than what is kept for slow followers, which it needs to recognise a snapshot that matches.
+    The engine addresses entries by their offset from the first one. ``view_first`` hides entries that are retained for
+    slow followers, because the engine recognises a matching snapshot by where the log starts.
     """
 
     def __init__(self, log: WriteAheadLog, snapshot_index: int) -> None:
         self.log = log
         self.view_first = log.first_index
         self.first_kept: Callable[[], int] = lambda: NOTHING_KEPT
-        """Entries from here on stay when the engine compacts (:mod:`raftkv.consensus.compaction`)."""
+        """Returns the first index that compaction must retain (:mod:`raftkv.consensus.compaction`)."""
         self._first: Entry = (b"", -1, -1)
         self._commit_at_start = max(snapshot_index, 1)
         self.on_control_entry: Callable[[int, bytes], None] = _ignore
         """Called for each entry that is not for the state machine, such as a configuration, when it is appended."""
         self.on_truncated: Callable[[int], None] = _ignore
-        """Told from which entry on the log was cut."""
+        """Called with the first removed index when the log is truncated."""
         self.committed: Callable[[], int] = lambda: 0
-        """Highest index known to be committed; nothing up to it is ever cut."""
+        """Returns the highest index known to be committed. Entries up to it are never truncated."""
 
     def __len__(self) -> int:
         return self.log.last_index - self.view_first + 1 if self.log.last_index else 0
@@ -127,13 +128,13 @@ class JournalAdapter(Journal):
         return self._first_entry() if item == 0 else log.entry(self.view_first + item)
 
     def following(self, index: int, count: int) -> list[Entry]:
-        """The next ``count`` entries after ``index``, or a slice of them."""
+        """Return up to ``count`` entries after ``index``, limited to one slice."""
         if count == 1:
             return [self.log.entry(index + 1)]
         return self.log.entries(index + 1, min(count, SLICE_ENTRIES_MAX), SLICE_BYTES_MAX)
 
     def _first_entry(self) -> Entry:
-        """The engine asks for it all the time, to learn where the log begins; its payload may long be on disk only."""
+        """Return the first entry from a cache. The engine reads it constantly, and its payload may only be on disk."""
         index = self.view_first
         if self._first[1] != index or self._first[2] != self.log.term_at(index):
             self._first = self.log.entry(index)
@@ -155,7 +156,7 @@ class JournalAdapter(Journal):
 
     def clear(self) -> None:
         self._first = (b"", -1, -1)
-        self.on_truncated(0)  # before: the engine cannot be given other voters while its log is empty
+        self.on_truncated(0)  # first, because the engine's voters cannot change while its log is empty
         self.log.clear()
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:

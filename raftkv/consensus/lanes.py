@@ -1,18 +1,17 @@
-"""The sending end of a link: two lanes on one connection, so that what is urgent overtakes what is large.
+"""The sending end of a peer link: two priority lanes on one connection, so that urgent frames overtake large ones.
 
-A connection delivers in order, so an entry of many megabytes in front of a heartbeat would keep it back for longer than
-a follower waits before it suspects its leader (the head-of-line blocking for which etcd has a second connection). Here
-there are two lanes instead:
+TCP delivers in order, so a multi-megabyte entry could delay a heartbeat beyond the election timeout. etcd avoids this
+head-of-line blocking with a second connection. This module uses two lanes:
 
-* *urgent*: heartbeats, replies, votes, probes, term notices. Written at once;
-* *bulk*: appends with entries, chunks of snapshots, parcels of the layer above. In order among themselves. A frame
-  above ``FRAGMENT_BYTES`` is cut, and the next fragment is written when the transport has taken the one before.
+* *urgent*: heartbeats, replies, votes, probes and term notices, which are written immediately.
+* *bulk*: appends with entries, snapshot chunks and forwarded batches, which are written in order. A frame above
+  ``FRAGMENT_BYTES`` is fragmented, and each fragment is written once the transport has accepted the previous one.
 
-One kind of urgent frame does not wait for the event loop either: the answer to an append leaves from the log's own
-thread as soon as the disk has it (:meth:`Outbound.send_beside`).
+Append replies also bypass the event loop: the log's sync thread sends them as soon as the entries are durable
+(:meth:`Outbound.send_threadsafe`).
 
-So an urgent frame waits for about a fragment in this process and another in the kernel (``TCP_NOTSENT_LOWAT``), however
-much is queued behind them. As long as nothing is queued, a small bulk frame is written at once as well.
+An urgent frame therefore waits for about one fragment in this process and one in the kernel (``TCP_NOTSENT_LOWAT``),
+however much is queued. While nothing is queued, small bulk frames are written immediately too.
 """
 
 from __future__ import annotations
@@ -38,46 +37,50 @@ from raftkv.consensus.messages import (
 from raftkv.tls.transport import TlsTransport
 
 BUFFER_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Unsent bytes on one link; above it consensus messages are dropped (forwarded commands are refused).
-Answers to those have so much again: one large entry fills the link to a follower, and others may have
-committed what its client waits for."""
+"""The limit on unsent bytes per link. Above it, consensus messages are dropped and forwarded commands are refused.
+Replies to forwarded commands get twice the limit: one large entry can fill the link to a follower while the other
+voters commit the write that the follower's client is waiting for.
+"""
 HIGH_WATER_BYTES: Final = FRAGMENT_BYTES // 2
-"""With so much in the transport's buffer no bulk is added until all of it has left."""
+"""Once the transport buffers this many bytes, no bulk data is written until the buffer has drained."""
 FRAGMENTS_A_TURN: Final = 8
-"""A link as fast as memory would take all there is; other work gets its turn in between."""
+"""Fragments written per event loop iteration, so that a very fast link cannot starve other work."""
 NOT_SENT_BYTES: Final = FRAGMENT_BYTES
-"""The kernel takes no more than about so much that it cannot send yet; by default it takes megabytes."""
+"""The approximate limit on unsent data in the kernel, which buffers megabytes by default."""
 
 
 class Outbound(asyncio.Protocol):
-    """What leaves on one connection. Nothing ever arrives on it; ``ended`` is done when it is closed."""
+    """A send-only connection to a peer. The future ``closed`` completes when the connection closes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Takes the connection over from its streams. Raises ConnectionResetError if it has ended already."""
+        """Take over the connection from its streams. Raises ConnectionResetError if it is already closed."""
         if reader.at_eof() or writer.transport.is_closing():
             raise ConnectionResetError
         self._loop = asyncio.get_running_loop()
         self._writer = writer
         self._tls = tls = writer.transport if isinstance(writer.transport, TlsTransport) else None
-        """Only encrypts from now on, for whichever thread is writing: below it, all is as without TLS."""
+        """Used only to encrypt, on whichever thread is writing. The ciphertext is written to the raw transport."""
         self.transport = writer.transport if tls is None else tls.raw
         self.ended: asyncio.Future[None] = self._loop.create_future()
         self.direct = True
-        """Nothing is queued and the transport takes more: bulk needs no queue."""
+        """Whether bulk frames can skip the queue, because it is empty and the transport is not paused."""
         self._queue: deque[tuple[int, Iterator[list[Buffer]]]] = deque()
-        """Bytes of each frame of bulk, and what of it is still to be written."""
+        """The size and the unwritten fragments of each queued bulk frame."""
         self.queued_bytes = 0
         self._paused = False
         self._scheduled = False
         self.transport.set_protocol(self)
         self.transport.set_write_buffer_limits(high=HIGH_WATER_BYTES, low=0)
         self._writing = RLock()
-        """Held by whoever writes to the connection, so that no frame gets into the middle of another one. The transport
-        may write what it holds back at any time: that is why another thread writes only while it holds nothing."""
+        """Held while writing, so that frames never interleave. The transport may flush its buffer at any time, so other
+        threads write only while that buffer is empty.
+        """
         self._rest = b""
-        """Of a frame of another thread: the kernel took only what comes before."""
+        """The remainder of a frame that another thread could write only partially."""
         self._beside: socket.socket | None = None
-        """The connection once more, with a descriptor that is closed here: no other file may get its number before."""
+        """A duplicate of the socket for other threads. This class closes it, so its descriptor cannot be
+        reused early.
+        """
         raw = writer.get_extra_info("socket")
         if raw is not None:
             self._beside = socket.socket(fileno=os.dup(raw.fileno()))
@@ -85,9 +88,9 @@ class Outbound(asyncio.Protocol):
                 raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, NOT_SENT_BYTES)
 
     def send(self, message: Message) -> bool:
-        """Write or queue; False when the link is closed or full."""
+        """Write or queue ``message``. Return False if the link is closed or full."""
         transport = self.transport
-        if transport.is_closing():  # nobody was told yet, and a closed transport raises
+        if transport.is_closing():  # connection_lost has not run yet, and writing to a closed transport raises
             return False
         unsent = transport.get_write_buffer_size()
         limit = BUFFER_BYTES_MAX * (2 if type(message) is Application and message.answers else 1)
@@ -103,7 +106,7 @@ class Outbound(asyncio.Protocol):
         return True
 
     def _write(self, pieces: Sequence[Buffer]) -> None:
-        """All that the loop writes passes here."""
+        """Write to the transport. Every write from the event loop goes through this method."""
         with self._writing:
             if self._tls is not None and pieces:
                 pieces = [self._tls.encrypt(b"".join(pieces))]
@@ -114,22 +117,24 @@ class Outbound(asyncio.Protocol):
             else:
                 self.transport.writelines(pieces)
 
-    # ------------------------------------------------------------ beside the loop
+    # ------------------------------------------------------------ writes from other threads
     def send_beside(self, message: Message) -> bool:
-        """Write a small message from another thread than the loop's. False: it did not leave, the loop has to send it."""
+        """Write a small message from another thread. Return False if it was not sent and the event loop must
+        send it.
+        """
         (frame,) = encode(message)
         with self._writing:
-            # A transport counts what it holds until the kernel has it, so 0 is certain on any thread.
+            # The transport counts bytes until the kernel accepts them, so a size of 0 is reliable on any thread.
             if self._beside is None or self._rest or self.transport.get_write_buffer_size():
                 return False
             if self._tls is not None:
                 frame = self._tls.encrypt(frame)
             try:
                 sent = self._beside.send(frame, socket.MSG_DONTWAIT)
-            except OSError:  # the kernel takes no more, or the connection has ended: the loop finds out which
+            except OSError:  # the kernel buffer is full or the connection is closed; the event loop finds out which
                 if self._tls is None:
                     return False
-                sent = 0  # a record cannot be taken back
+                sent = 0  # an encrypted TLS record must be sent
             if sent < len(frame):
                 self._rest = frame[sent:]
                 self._loop.call_soon_threadsafe(self._write_rest)
@@ -146,7 +151,7 @@ class Outbound(asyncio.Protocol):
                 self._beside = None
 
     def close(self) -> None:
-        """End the connection; what is queued is dropped."""
+        """Close the connection and drop queued frames."""
         self._drop()
         self._end_beside()
         self._writer.close()
@@ -161,7 +166,7 @@ class Outbound(asyncio.Protocol):
             self._pump()
 
     def _pump(self) -> None:
-        """Write what the transport takes, for this turn of the loop."""
+        """Write as many fragments as the transport accepts, up to the limit for one event loop iteration."""
         queue, left = self._queue, FRAGMENTS_A_TURN
         self._scheduled = False
         while queue and left and not self._paused:
@@ -185,7 +190,7 @@ class Outbound(asyncio.Protocol):
         self._queue.clear()
         self.queued_bytes = 0
 
-    # ------------------------------------------------------------ the transport's word
+    # ------------------------------------------------------------ transport callbacks
     def pause_writing(self) -> None:
         self._paused = True
         self.direct = False
@@ -196,7 +201,7 @@ class Outbound(asyncio.Protocol):
             self._pump()
 
     def data_received(self, _data: bytes) -> None:
-        self.transport.abort()  # no member says anything on this side
+        self.transport.abort()  # peers never send on this connection
 
     def connection_lost(self, _error: Exception | None) -> None:
         self._drop()
@@ -206,5 +211,5 @@ class Outbound(asyncio.Protocol):
 
 
 def _is_probe(message: Message) -> bool:
-    """An append without entries: urgent, as the heartbeat that it is."""
+    """Return whether ``message`` is an append without entries, which serves as a heartbeat and is urgent."""
     return type(message) is AppendEntries and not message.entries

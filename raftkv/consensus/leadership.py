@@ -1,9 +1,8 @@
-"""Handing leadership over without losing a request (Raft thesis 3.10).
+"""Leadership transfer without losing requests (Raft thesis 3.10).
 
-The leader takes no further proposals (its callers keep them and send them to the next leader), waits until the
-target holds everything and all of it is committed, and then tells it to campaign at once. When the target does
-not take over in time the leader goes on as before. A leader that can commit nothing, because its disk does not
-answer, leaves that to the target.
+The leader stops accepting proposals (callers keep them for the next leader), waits until the target holds the whole log
+and all of it is committed, and then sends the target TimeoutNow. If the target does not take over in time, the leader
+resumes. A leader that cannot commit because its disk is stalled leaves committing to the target.
 """
 
 from __future__ import annotations
@@ -23,29 +22,30 @@ Done = Callable[[RaftKVError | None], None]
 
 
 class Transfer:
-    """At most one at a time."""
+    """Runs leadership transfers, one at a time."""
 
     def __init__(self, core: Core, replication: Replication, lease: Lease) -> None:
         self._core = core
         self._replication = replication
         self._lease = lease
         self.target = ""
-        """Who is to lead; empty when nothing is under way."""
+        """The intended new leader; empty when no transfer is in progress."""
         self._committed = True
         self._deadline = 0.0
         self._asked = -1e9
         self._waiting: list[Done] = []
 
     def best_successor(self) -> str:
-        """The voter that holds most of the log and answers; empty when there is none."""
+        """Return the reachable voter with the highest match index, or an empty string if there is none."""
         progress = self._replication.progress
         alive = [peer for peer in self._core.peers if peer in progress and self._replication.is_alive(peer)]
         return max(alive, key=lambda peer: (progress[peer].match_index, peer), default="")
 
     def start(self, target: str, done: Done, *, committed: bool = True) -> None:
-        """Hand over to ``target``, or to the best successor when that is empty; once all is ``committed``, or before.
+        """Transfer leadership to ``target``, or to the best successor if ``target`` is empty.
 
-        ``done`` gets None when another node leads, or an error: this node leads on, or nobody that it knows of.
+        With ``committed``, wait until the whole log is committed first. ``done`` gets None once another node leads, or
+        an error if this node is still the leader or knows of no leader.
         """
         core = self._core
         target = target or self.target or self.best_successor()
@@ -54,9 +54,9 @@ class Transfer:
         elif target == core.node_id:
             done(None)
         elif not target:
-            done(NoLeaderError("no other voter answers; this node leads on", code="ERR"))
+            done(NoLeaderError("no other voter answers; this node remains the leader", code="ERR"))
         elif target not in core.peers:
-            what = "a learner, which cannot lead" if target in core.learners else "no member"
+            what = "a learner, which cannot lead" if target in core.learners else "not a member"
             done(NoLeaderError(f"'{target}' is {what}; the voters are: {', '.join(core.voters)}", code="ERR"))
         elif self.target and self.target != target:
             done(NoLeaderError(f"leadership is being handed to {self.target}", code="TRYAGAIN"))
@@ -65,16 +65,16 @@ class Transfer:
             if not self.target:
                 self.target = target
                 self._committed = committed
-                # Without a disk it does not hear of its successor: it keeps writes back until it has fallen from
-                # office.
+                # A leader with a stalled disk cannot learn of its successor, so it holds back writes until check-quorum
+                # makes it step down.
                 self._deadline = core.monotonic() + core.timing.election_max_s * (1 if committed else 2)
                 self._asked = -1e9
             core.changed = True
 
     def tick(self) -> None:
-        """Ask the target when it is ready, give up when it takes too long.
+        """Send TimeoutNow once the target is ready, or give up at the deadline.
 
-        Called often while something is under way.
+        Called frequently while a transfer is in progress.
         """
         if not self.target:
             return
@@ -83,13 +83,13 @@ class Transfer:
         if core.halted:
             self._end(NodeStoppedError(core.halted))
         elif not core.is_leader:
-            # The engine of a leader that steps down knows the next one a moment later.
+            # After stepping down, the engine learns of the new leader a moment later.
             if core.engine.leader_id:
                 self._end(None)
             elif now > self._deadline:
-                self._end(NoLeaderError("this node leads no more, and knows no other leader yet"))
+                self._end(NoLeaderError("this node has stepped down, and knows no other leader yet"))
         elif now > self._deadline:
-            self._end(NoLeaderError(f"{self.target} did not take over in time; this node leads on", code="ERR"))
+            self._end(NoLeaderError(f"{self.target} did not take over in time; this node remains the leader", code="ERR"))
         elif now - self._asked >= core.timing.heartbeat_s and self._is_ready():
             self._asked = now
             self._lease.give_up()

@@ -1,19 +1,19 @@
-r"""Links between members: asyncio, one TCP connection in each direction for each pair.
+r"""Peer links on asyncio: one TCP connection in each direction between each pair of members.
 
-A node sends on the connections that it opened and receives on those that it accepted, so that neither side must decide
-which of two crossing connections lives. The dialling side introduces itself and both prove that they know the peer
-secret (HMAC-SHA256 over both nonces), before any frame of consensus is read:
+A node sends on the connections that it opened and receives on those that it accepted, so simultaneous dials need no
+tie-breaking. Before any consensus frame is read, both sides identify themselves and prove that they know the peer
+secret (HMAC-SHA256 over both nonces):
 
-    dialler   "RAFTKV1\n" | u32 length | JSON {version, cluster, to, purpose, nonce} and what :class:`Introduction` has
-    acceptor  u32 length | JSON {nonce, proof} and its Introduction, or {error}
-    dialler   u32 length | JSON {proof}, and {error, refusal} if the other has no place in the cluster
+    dialler   "RAFTKV1\n" | u32 length | JSON {version, cluster, to, purpose, nonce} and its :class:`Introduction`
+    acceptor  u32 length | JSON {nonce, proof} and its identity, or {error}
+    dialler   u32 length | JSON {proof}, and {error, refusal} if it does not admit the acceptor
     acceptor  u32 length | JSON {ok} or {error, refusal}
 
-Who proves to know the secret is let in, member or not: a node that missed an entry does not know the newest members
-(fault 7e of consensus.md). Whether its disk is the one it joined with is for :class:`Gate` to say.
+Any node that knows the secret may connect, even a non-member, because a lagging node does not know the newest members
+(consensus.md, fault 7e). :class:`Gate` checks that the peer still has the disk that it joined with.
 
-Nothing is pickled, every length is bounded, and a link that cannot take more drops what it is given: consensus sends
-again what is still needed. What leaves when is decided in :mod:`raftkv.consensus.lanes`.
+Nothing is pickled and every length is bounded. A full link drops messages, and Raft retransmits what is still needed.
+:mod:`raftkv.consensus.lanes` schedules outgoing frames.
 """
 
 from __future__ import annotations
@@ -50,8 +50,9 @@ PROTOCOL_VERSION: Final = 3
 HANDSHAKE_S: Final = 2.0
 READ_BYTES: Final = 256 * 1024
 LIVENESS: Final = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 5_000}
-"""Seconds, and milliseconds for the last. A machine that lost its power sends no end of the connection: without these
-its next life would be refused as a second node with the same id for as long as the old connection seems to stand."""
+"""TCP keepalive options in seconds (the last in milliseconds). A machine that loses power never closes its connections.
+Without these options, the restarted node would be refused as a duplicate id until the old connection timed out.
+"""
 REDIAL_MIN_S: Final = 0.05
 REDIAL_MAX_S: Final = 1.0
 _NODE_ID: Final = re.compile(r"[a-z0-9-]{1,32}")
@@ -59,28 +60,28 @@ _NODE_ID: Final = re.compile(r"[a-z0-9-]{1,32}")
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """What a member tells the others about itself."""
+    """The identity that a member sends to its peers in the handshake."""
 
     cluster_id: str
     node_id: str
     boot_id: str
-    """New at every start: tells a restart from a second node with the same id."""
+    """A fresh id for every process start, which distinguishes a restart from a second node with the same node id."""
     client_address: str
     http_address: str
     peer_address: str = ""
-    """host:port where other members reach this node; need not be what it listens on."""
+    """The host:port that other members dial, which may differ from the listening address."""
     disk: str = ""
-    """Id of the data directory."""
+    """The id of the data directory."""
     former: tuple[str, ...] = ()
-    """Ids that it had before what it held was damaged."""
+    """The disk ids that the data directory had before it was corrupted."""
     version: int = LATEST
-    """The highest cluster version that it supports."""
+    """The highest cluster version that this node supports."""
     version_limit: int = LATEST
-    """The highest one that it lets the cluster rise to."""
+    """The highest cluster version that this node allows the cluster to use."""
 
 
 class Gate(Protocol):
-    """Who may talk to this node (:class:`raftkv.consensus.membership.Membership`)."""
+    """Decides which peers may connect. Implemented by :class:`raftkv.consensus.membership.Membership`."""
 
     def greet(self, peer: str, disk: str, address: str, index: int, former: tuple[str, ...]) -> str: ...
     def refused(self, peer: str, reason: str) -> None: ...
@@ -90,7 +91,7 @@ class Gate(Protocol):
 
 @dataclass(slots=True)
 class PeerInfo:
-    """What another member told us."""
+    """The details that a peer reported in its handshake."""
 
     client_address: str = ""
     http_address: str = ""
@@ -103,7 +104,7 @@ class PeerInfo:
 
 
 class _Framed(asyncio.Protocol):
-    """Inbound frames of an introduced peer."""
+    """Decodes the inbound frames of an authenticated peer."""
 
     def __init__(self, links: Links, peer: str) -> None:
         self._links = links
@@ -136,7 +137,7 @@ class _Framed(asyncio.Protocol):
 
 
 class Links:
-    """All links of one node. Callbacks run on the loop."""
+    """Manages all peer connections of one node. Callbacks run on the event loop."""
 
     def __init__(
         self,
@@ -146,16 +147,16 @@ class Links:
         rng: Random,
         report: Report,
     ) -> None:
-        """``known``: where members may be found besides the addresses that the configuration has."""
+        """``known`` maps node ids to fallback addresses, in addition to those in the cluster configuration."""
         self.me = me
         self.gate: Gate
-        """To be set before the start."""
+        """Must be set before :meth:`start`."""
         self.routes: dict[str, str] = {}
-        """Where members are dialled instead, likewise: a way of this node only, which no status shows."""
+        """Local overrides of the addresses to dial, not shown in any status. Set before :meth:`start`."""
         self.wires = Wires()
-        """With TLS or without, likewise."""
+        """Opens plain or TLS connections. Set before :meth:`start`."""
         self.cluster_version: Callable[[], int] = lambda: V1
-        """Peers that do not support it are refused."""
+        """Returns the current cluster version. Peers that do not support it are refused."""
         self.from_version_1 = False
         """Passed on to peers: this cluster has had a member of the release that supports only version 1."""
         self._known = known
@@ -167,13 +168,13 @@ class Links:
         self._out: dict[str, Outbound] = {}
         self._inbound: dict[str, tuple[str, _Framed, asyncio.StreamWriter]] = {}
         self._refusals: dict[str, int] = {}
-        """How often in a row nobody listened where a peer was dialled."""
+        """The number of consecutive refused connection attempts per peer."""
         self._called: dict[str, asyncio.Event] = {}
-        """Set when a peer has dialled us."""
+        """Events that are set when a peer dials this node."""
         self._diallers: dict[str, tuple[str, asyncio.Task[None]]] = {}
-        """Whom we dial, and why: a member, or somebody who is to be answered."""
+        """The dial task per peer, and its purpose: "member", or "back" for a non-member that needs replies."""
         self._callers: set[str] = set()
-        """Who dialled us for more than to answer us."""
+        """Peers that dialled this node on their own initiative, not just to reply."""
         self._server: asyncio.Server | None = None
         self._refused_last = ""
         self._accepting: set[asyncio.Task[None]] = set()
@@ -181,22 +182,24 @@ class Links:
         self.on_message: Callable[[str, Message], None] = _ignore
         self.on_application: Callable[[str, bytes], None] = _ignore
         self.on_link: Callable[[str, bool], None] = _ignore
-        """The connection to a peer was made, or ended."""
+        """Called when the outbound connection to a peer opens or closes."""
         self._severed: set[str] = set()
-        """Members that this node is cut off from on purpose."""
+        """Members from which this node is deliberately partitioned (fault injection)."""
         self.on_inbound: Callable[[str, bool], None] = _ignore
-        """Likewise the one from a peer: what it had said and did not arrive never will."""
+        """Called when the inbound connection from a peer opens or closes. Messages in flight are lost on close."""
         self.on_bytes: Callable[[str], None] = _ignore
-        """Something else than a message of consensus arrived from a peer: part of a large one, or an application's."""
+        """Called when a peer sends data other than a complete consensus message: a partial frame or
+        application data.
+        """
 
-    # ------------------------------------------------------------ life
+    # ------------------------------------------------------------ lifecycle
     async def start(self, host: str, port: int) -> None:
         """Listen and dial the members. Raises OSError when the address is taken."""
         self._server = await asyncio.get_running_loop().create_server(self._arrive, listening_hosts(host), port)
         self.set_members(self._members)
 
     def set_members(self, members: dict[str, str]) -> None:
-        """From now on these are the others, and their host:port. Links to everybody else end, but for answers."""
+        """Set the peers and their addresses. Stop dialling all other nodes, except those that need replies."""
         self._members = members
         if self._server is None:
             return
@@ -204,7 +207,7 @@ class Links:
             self._dial_or_not(peer)
 
     def _dial_or_not(self, peer: str) -> None:
-        """Dial members, and dial back who dialled us and waits for answers."""
+        """Start or stop dialling ``peer``. Members are dialled, as are non-members that dialled in and need replies."""
         wanted = "member" if peer in self._members else "back" if peer in self._callers else ""
         purpose, task = self._diallers.get(peer, ("", None))
         if wanted == purpose:
@@ -213,14 +216,14 @@ class Links:
             task.cancel()
             del self._diallers[peer]
         if not wanted:
-            self.info.pop(peer, None)  # should it be added again, it is where that entry says
+            self.info.pop(peer, None)  # if the peer is added again, the new configuration has its address
         else:
             self.info.setdefault(peer, PeerInfo())
             self._called.setdefault(peer, asyncio.Event())
             self._diallers[peer] = (wanted, asyncio.create_task(self._dial_for_ever(peer, wanted)))
 
     async def stop(self) -> None:
-        """Close everything."""
+        """Close the listener and all connections."""
         tasks = [*(task for _, task in self._diallers.values()), *self._accepting]
         for task in tasks:
             task.cancel()
@@ -233,7 +236,7 @@ class Links:
             writer.close()
 
     def drop(self, peer: str) -> None:
-        """End the links to ``peer``; they are made anew, and with them the introductions."""
+        """Close both connections with ``peer``, forcing a reconnect and a new handshake."""
         link, inbound = self._out.get(peer), self._inbound.get(peer)
         if link is not None:
             link.close()
@@ -241,12 +244,12 @@ class Links:
             inbound[2].transport.abort()
 
     def drop_older(self) -> None:
-        """End the links to peers that do not support the cluster version; the next handshake tells them why."""
+        """Disconnect peers that do not support the cluster version. The next handshake reports the reason to them."""
         for peer in [peer for peer, info in self.info.items() if info.version < self.cluster_version()]:
             self.drop(peer)
 
     def sever(self, peers: set[str]) -> None:
-        """Have no link to these, in either direction, until this is called again without them."""
+        """Block connections with ``peers`` in both directions, until a later call omits them."""
         healed, self._severed = self._severed - peers, peers
         for peer in peers:
             self.drop(peer)
@@ -255,7 +258,7 @@ class Links:
 
     # ------------------------------------------------------------ out
     def send(self, peer: str, message: Message) -> bool:
-        """Queue a message; False when there is no link or its buffer is full."""
+        """Queue a message. Return False if there is no link or its buffer is full."""
         link = self._out.get(peer)
         if link is None:
             return False
@@ -265,31 +268,33 @@ class Links:
         return sent
 
     def send_beside(self, peer: str, message: Message) -> bool:
-        """From another thread than the loop's: write a small message at once. False when the loop has to send it."""
+        """Write a small message from another thread. Return False if the event loop must send it instead."""
         link = self._out.get(peer)
         return link is not None and link.send_beside(message)
 
     def addresses(self, peer: str) -> list[str]:
-        """Where ``peer`` may be found, best first: what it said itself, what the group knows, what the settings say."""
+        """Return the addresses of ``peer``, best first: from its handshake, the configuration, then the settings."""
         info = self.info.get(peer)
         said = info.peer_address if info is not None else ""
         return list(dict.fromkeys(filter(None, (said, self._members.get(peer, ""), self._known.get(peer, "")))))
 
     def connected(self, peer: str) -> bool:
-        """Whether messages to ``peer`` can leave now."""
+        """Return whether the outbound connection to ``peer`` is open."""
         link = self._out.get(peer)
         return link is not None and not link.transport.is_closing()
 
     def both_ways(self, peer: str) -> bool:
-        """Whether messages to ``peer`` can leave now, and what it answers arrive."""
+        """Return whether the connections to and from ``peer`` are both open."""
         return peer in self._inbound and self.connected(peer)
 
     def linked(self, peer: str) -> bool:
-        """Whether a connection with ``peer`` stands in either direction, so that :attr:`info` is of its running process."""
+        """Return whether either connection with ``peer`` is open, so that :attr:`info` describes its running
+        process.
+        """
         return peer in self._inbound or self.connected(peer)
 
     def has_ended(self, peer: str) -> bool:
-        """Whether the process of ``peer`` is over: its machine answers, and nobody listens there."""
+        """Return whether the process of ``peer`` has exited, judging by refused connections at all its addresses."""
         refusals = self._refusals.get(peer, 0)
         return 0 < len(self.addresses(peer)) <= refusals and peer not in self._inbound
 
@@ -318,7 +323,7 @@ class Links:
                 self.on_link(peer, False)
 
     def _link_refused(self, peer: str, error: Exception, last: str) -> str:
-        """An attempt to dial ``peer`` failed: what is reported of it, unless it is the same as ``last``."""
+        """Record and log a failed dial, unless its error text equals ``last``. Return the error text."""
         self._refusals[peer] = self._refusals.get(peer, 0) + 1 if isinstance(error, ConnectionRefusedError) else 0
         say, text = self.report.info, f"{type(error).__name__}: {error}"
         if isinstance(error, HandshakeError):
@@ -332,7 +337,7 @@ class Links:
         return text
 
     async def _called_within(self, peer: str, seconds: float) -> bool:
-        """Wait before dialling again, but not longer than until ``peer`` dials us: it is up, and needs our answers."""
+        """Wait before redialling. Return True early if ``peer`` dials in, because it is up and needs replies."""
         called = self._called[peer]
         try:
             async with asyncio.timeout(seconds):
@@ -391,7 +396,7 @@ class Links:
     def _arrive(self) -> asyncio.Protocol:
         return self.wires.accept(
             lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(READ_BYTES), self._accept),
-            pack_message({"error": "it requires TLS of members (tls_peers), and this node has come without"}),
+            pack_message({"error": "it requires TLS of members (tls_peers), and this node connected without TLS"}),
         )
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -441,7 +446,7 @@ class Links:
         transport.resume_reading()
 
     async def _welcome(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tuple[str, str, bool]:
-        """(who, its boot id, whether it dialled only to answer us)."""
+        """Run the acceptor's handshake. Return (node id, boot id, whether the peer dialled only to reply)."""
         magic = await reader.readexactly(len(MAGIC))
         if magic[0] == HANDSHAKE_BYTE:
             msg = "it came with TLS, and this node has tls_peers = no"
@@ -494,7 +499,7 @@ class Links:
             raise HandshakeError(msg)
 
     def inbound_lost(self, peer: str, protocol: _Framed) -> None:
-        """An accepted link ended."""
+        """Handle the closing of an inbound connection."""
         current = self._inbound.get(peer)
         if current is not None and current[1] is protocol:
             del self._inbound[peer]
@@ -530,7 +535,7 @@ class Links:
             raise HandshakeError(msg)
 
     def _admit(self, peer: str, hello: dict[str, Any]) -> None:
-        """Its proof was right; learn what it says, unless its disk has no place in the group any more, or it is too old."""
+        """Record an authenticated peer's details. Raises HandshakeError if its disk id or version is not accepted."""
         client, http, boot, address, disk = (
             str(hello.get(name, "")) for name in ("client", "http", "boot", "peer", "disk")
         )

@@ -1,21 +1,21 @@
-"""Changing the group while it serves: the membership guard.
+"""The membership guard: changes the cluster configuration while the cluster is serving.
 
-Theory: a server uses the newest configuration in its log, committed or not (Raft thesis 4.1). One change at a time,
-each by at most one voter, and only after the leader has committed an entry of its own term: two majorities then always
-share a server (the last condition is the mended bug of the thesis' single-server change). A new member is a
-learner first and is promoted when it has caught up, so that it never stands in the way of commits (4.2.1).
+A server uses the latest configuration in its log, committed or not (Raft thesis 4.1). Changes are made one at a time,
+by at most one voter each, and only after the leader has committed an entry of its own term, so any two majorities
+overlap. (The last condition fixes the known bug in the thesis' single-server changes.) A new member starts as a learner
+and is promoted once it has caught up, so it never delays commits (4.2.1).
 
-Faults of the engine that this stops (consensus.md 7a to 7e):
+The guard works around these pysyncobj defects (consensus.md 7a to 7e):
 
-* two changes under way at once: **a change is refused** until the one before it is committed;
-* the configuration of a restart is the old one, or an uncommitted one: it is **the fold of the log over the snapshot's
-  committed one**, and a truncated entry takes its configuration with it;
-* a removed node deposes the leader: who is no voter in its own newest configuration **never campaigns**;
-* a follower that missed an addition refuses the new leader: links admit everybody who knows the cluster's secret, but
-  **not a disk that another member's place was given to** (a wiped node under its old id, or a removed one). A node that
-  says which disk it had before that was damaged gets its place back (:mod:`raftkv.consensus.readmission`).
+* Two changes can be in progress at once. The guard refuses a change until the previous one is committed.
+* A restart restores a stale or uncommitted configuration. The guard replays the log over the snapshot's committed
+  configuration, and rolls a configuration back when its entry is truncated.
+* A removed node can depose the leader. A node that is not a voter in its own latest configuration never campaigns.
+* A follower that missed an addition refuses the new leader. Links admit any node that knows the cluster secret, unless
+  its disk id was removed or is not the one registered for its node id (a wiped node). A node that reports the id of its
+  corrupted former disk is readmitted (:mod:`raftkv.consensus.readmission`).
 
-A leader never removes itself: it hands over first, and the next leader does it. So a leader always counts as a voter.
+A leader never removes itself: it transfers leadership, and the next leader removes it. So a leader is always a voter.
 """
 
 from __future__ import annotations
@@ -37,22 +37,23 @@ if TYPE_CHECKING:
 
 Done = Callable[[object, RaftKVError | None], None]
 LEAVE_AGAIN: Final = 5
-"""A leader that is to be replaced tries to hand over, at most once in this many of the longest election timeouts. An
-attempt takes one of them at most, and no writes are taken meanwhile."""
+"""The minimum interval, in maximum election timeouts, between transfer attempts by a leader that is being replaced.
+Each attempt blocks writes for at most one election timeout.
+"""
 
 Refusal = Literal["", "removed", "foreign disk", "repairing"]
-"""Why a node may not join the conversation; empty: it may."""
+"""The reason why a peer is not admitted; empty if it is."""
 
 PLACE_TAKEN_S: Final = 5.0
-"""A member that does not admit this node says so again within that time."""
+"""A member that refuses this node repeats its refusal within this time."""
 
 
 @dataclass(slots=True)
 class _CatchUp:
-    """One round of a learner's catching up (thesis 4.2.1).
+    """One catch-up round of a learner (thesis 4.2.1).
 
-    It ends when the learner holds the entries that there were when it began, up to ``target``. ``after_quick``: the
-    round before it was quick.
+    The round ends when the learner reaches ``target``, the last log index when the round began. ``after_quick`` is
+    whether the previous round took less than an election timeout.
     """
 
     target: int
@@ -62,18 +63,18 @@ class _CatchUp:
 
 @dataclass(frozen=True, slots=True)
 class _Met:
-    """What a node said of itself when it was admitted."""
+    """The details that a peer reported in an accepted handshake."""
 
     disk: str
     address: str
     index: int = 0
     former: tuple[str, ...] = ()
     outdated: bool = False
-    """The id has been given to another node since: only a new handshake can say that this node has the place."""
+    """Whether the node id has since been reassigned. If so, the peer needs a new handshake to be registered."""
 
 
 class Membership:
-    """The configuration of this node, how it follows from the log, and how a leader changes it."""
+    """Derives this node's configuration from the log, admits peers, and makes membership changes on the leader."""
 
     def __init__(
         self,
@@ -85,7 +86,7 @@ class Membership:
         waits_to_join: bool,
         former: tuple[str, ...] = (),
     ) -> None:
-        """``former``: ids of this node's disk before it was damaged."""
+        """``former`` lists the disk ids that this node had before disk corruption."""
         self._core = core
         core.disk, core.former = disk, former
         self._replication = replication
@@ -94,16 +95,15 @@ class Membership:
         self._place_taken_until = 0.0
         self._base = Configuration()
         self._changes: list[Configuration] = []
-        """Those of entries after the base, in the order of the log."""
+        """The configurations in log entries after the base, in log order."""
         self._applied = Configuration()
         self._met: dict[str, _Met] = {core.node_id: _Met(disk, address)} if disk else {}
         self._readmission = Readmission(core)
         self.strangers: set[str] = set()
-        """Nodes that were admitted, and would not be by the configuration as it is now: what they say does not
-        count."""
+        """Connected peers that the current configuration would no longer admit. Their messages are ignored."""
         self._catch_up: dict[str, _CatchUp] = {}
         self.removed = False
-        """This node has learned, from the log or from a member, that it was removed."""
+        """Whether this node has learned, from the log or from a member, that it was removed."""
         self._hindrance = ""
         self._register_due = 0.0
         self._leave_due = -1e9
@@ -112,45 +112,45 @@ class Membership:
         self.on_change: Callable[[Configuration], None] | None = None
         self.on_voters: Callable[[], None] | None = None
         self.on_stranger: Callable[[str], None] = _nobody
-        """Links to this node are to be made anew."""
+        """Called when a connected peer is no longer admitted, so that its links are closed and reopened."""
         self.lets_go: Callable[[str], bool] = lambda _member: True
-        """Whether a member that is to be replaced may be removed now; asked until it may."""
+        """Returns whether a member that is being replaced may be removed now. Polled until it returns True."""
         self.on_hindrance: Callable[[str], None] = _nobody
-        """Why a member cannot be taken back."""
+        """Called with the reason why a member cannot be readmitted."""
 
-    # ------------------------------------------------------------ what it is
+    # ------------------------------------------------------------ current configuration
     @property
     def latest(self) -> Configuration:
-        """The newest in the log: what this node acts by."""
+        """The latest configuration in the log, which is the one in effect."""
         return self._changes[-1] if self._changes else self._base
 
     @property
     def applied(self) -> Configuration:
-        """The newest that is known to be committed."""
+        """The latest configuration that is known to be committed."""
         return self._applied
 
     @property
     def for_snapshot(self) -> Configuration:
-        """The one as of the last applied entry. A newer one may never be committed (fault 7c of consensus.md)."""
+        """The configuration as of the last applied entry. A later one may never commit (consensus.md, fault 7c)."""
         return self._applied
 
     @property
     def index(self) -> int:
-        """Log entry of the newest one."""
+        """The log index of the latest configuration."""
         return self.latest.index
 
     @property
     def standing(self) -> int:
-        """Log entry of the newest one, if this node votes by it; else 0.
+        """The log index of the latest configuration if this node is a voter in it, otherwise 0.
 
-        A node gets a vote after the entry that gave it its place was committed. One that has the place and no vote may
-        have it by an entry that is taken back.
+        A node becomes a voter only after the entry that added it was committed. A learner may have been added by an
+        entry that is later rolled back.
         """
         return self.latest.index if self._core.votes else 0
 
     @property
     def repairing(self) -> str:
-        """What this node, whose disk was damaged, waits for; empty when nothing is left to do."""
+        """A description of what this node is waiting for after disk corruption; empty if no repair is in progress."""
         core = self._core
         if not core.former or core.votes:
             return ""
@@ -164,27 +164,28 @@ class Membership:
         )
 
     def start(self, base: Configuration, log: WriteAheadLog, covered: int) -> None:
-        """Fold the log after entry ``covered`` over ``base``."""
+        """Load the configurations in the log after entry ``covered``, on top of ``base``."""
         self._base = self._applied = base
         self._changes.extend(configurations(log, covered))
         self._core.use(self.latest)
 
-    # ------------------------------------------------------------ what the log says
+    # ------------------------------------------------------------ log events
     def appended(self, index: int, payload: bytes) -> None:
-        """The log got a configuration: it counts from now on."""
+        """Switch to a configuration that was just appended to the log."""
         before = self.latest
         self._changes.append(Configuration.decode(payload, index))
         for one in self.latest.members:
             if one.node_id != self._core.node_id and _is_another(before.get(one.node_id), one):
                 if met := self._met.get(one.node_id):
-                    # Who had this id before was somebody else. Remembered all the same: its link may stand.
+                    # The id belonged to a different node before. Keep the record, because that node's link may still be
+                    # open.
                     self._met[one.node_id] = replace(met, outdated=met.disk != one.disk)
                 self._catch_up.pop(one.node_id, None)
                 self._replication.begin_anew(one.node_id)
         self._use()
 
     def truncated(self, index: int) -> None:
-        """The log lost its entries from ``index`` on, and their configurations with them."""
+        """Roll back the configurations in the truncated entries from ``index`` onwards."""
         kept = bisect_left(self._changes, index, key=lambda one: one.index)
         if kept < len(self._changes):
             self._core.count("configurations_rolled_back")
@@ -192,13 +193,13 @@ class Membership:
             self._use()
 
     def reset(self, base: Configuration) -> None:
-        """A snapshot takes the place of the log up to its last entry."""
+        """Adopt the configuration of an installed snapshot, which replaces the log up to its last entry."""
         self._base = self._applied = base
         self._changes = [one for one in self._changes if one.index > base.index]
         self._use()
 
     def on_applied(self, index: int, payload: bytes) -> Configuration:
-        """Entry ``index`` is committed. What came before it is needed no more."""
+        """Apply the committed configuration entry ``index`` and discard earlier configurations."""
         self._applied = Configuration.decode(payload, index)
         if index > self._base.index:
             self._base = self._applied
@@ -224,9 +225,9 @@ class Membership:
         if self.on_change is not None:
             self.on_change(self.latest)
 
-    # ------------------------------------------------------------ who may talk to us
+    # ------------------------------------------------------------ peer admission
     def greet(self, peer: str, disk: str, address: str, index: int, former: tuple[str, ...]) -> Refusal:
-        """``peer`` introduced itself, and proved to know the secret: whether it may be talked to. See :meth:`admit`."""
+        """Record the handshake of an authenticated peer and return the verdict of :meth:`admit`."""
         verdict = self.admit(peer, disk, index, former)
         if verdict == "repairing":
             self._readmission.ask(Readmit(peer, disk, former, address))
@@ -235,11 +236,11 @@ class Membership:
         return verdict
 
     def admit(self, peer: str, disk: str, index: int, former: tuple[str, ...] = ()) -> Refusal:
-        """Whether the node that says to be ``peer``, with this disk, may be talked to.
+        """Return why a node that claims to be ``peer`` with this disk id is refused, or an empty string to admit it.
 
-        ``index`` is its :attr:`standing`. One that has a newer configuration than this node may have been given its
-        place by an entry that this node lacks. Whether somebody was removed is believed once that is committed; which
-        disk somebody had is a fact, committed or not.
+        ``index`` is the peer's :attr:`voter_configuration_index`. A peer with a newer configuration may have been added
+        by an entry that this node lacks. A removal counts only once it is committed, but a member's disk id counts
+        immediately.
         """
         if disk and disk in self._applied.removed:
             return "removed"
@@ -252,10 +253,10 @@ class Membership:
         return "foreign disk" if known.disk else ""
 
     def _look_again(self) -> None:
-        """Links outlive the configuration that they were made under."""
+        """Re-check the admission of connected peers, because links outlive the configuration they were opened under."""
         for peer, met in list(self._met.items()):
             verdict = self.admit(peer, met.disk, met.index, met.former)
-            # Who was removed has to be told, over its link, unless another node has its id by now.
+            # A removed node must learn of its removal over its link, unless another node has taken its id.
             if not verdict or (verdict == "removed" and self.latest.get(peer) is None):
                 self.strangers.discard(peer)
             elif peer not in self.strangers and peer != self._core.node_id:
@@ -264,7 +265,7 @@ class Membership:
                 self.on_stranger(peer)
 
     def refused(self, peer: str, reason: str) -> None:
-        """Another member does not admit this node."""
+        """Handle a member's refusal to admit this node."""
         if reason == "removed":
             self.removed = True
             self._core.halt(f"this node was removed from the cluster ({peer} says); its data directory may be deleted")
@@ -278,11 +279,11 @@ class Membership:
 
     @property
     def place_taken(self) -> bool:
-        """Whether this node waits to join under the id of a member that has another disk."""
+        """Whether this node is waiting to join under the id of a member that has a different disk."""
         return self._core.monotonic() < self._place_taken_until
 
     def met(self, peer: str, disk: str, address: str, index: int = 0, former: tuple[str, ...] = ()) -> None:
-        """``peer`` introduced itself and was admitted."""
+        """Record the details of an admitted peer."""
         self.strangers.discard(peer)
         self._readmission.forget(peer)
         if disk:
@@ -290,10 +291,10 @@ class Membership:
 
     # ------------------------------------------------------------ changes, by the leader
     def change(self, change: Change, done: Done) -> None:
-        """Order a change; ``done`` gets the configuration once it is committed, or why not."""
+        """Propose a change. ``done`` gets the configuration once it is committed, or an error."""
         try:
             self._check_ready()
-            changed = self.latest.changed(change)  # before: what is wrong with the change itself is said first
+            changed = self.latest.changed(change)  # first, so that an invalid change is reported before other problems
             self._check(change)
         except RaftKVError as error:
             done(None, error)
@@ -311,7 +312,7 @@ class Membership:
 
     @property
     def busy(self) -> bool:
-        """A change is in the log and not committed."""
+        """Whether a change is in the log but not yet committed."""
         return self.latest.index > self._core.applied
 
     @property
@@ -331,14 +332,14 @@ class Membership:
                 raise BusyError(f"{change.node_id} has not caught up ({behind} entries behind)")
 
     def _check_leader(self, removed: str) -> None:
-        """The engine of a leader counts its own copy of each entry: it must be a voter as long as it leads."""
+        """Transfer leadership instead of removing the leader, which the engine always counts as a voter."""
         core = self._core
         if removed == core.node_id and core.peers:
             self.hand_over()
             raise NoLeaderError(f"{removed} leads and is handing over, so that another leader can remove it")
 
     def _check_quorum(self, voters: tuple[str, ...], changed: str) -> None:
-        """The voters that answer must be a majority of what there will be."""
+        """Raise RaftKVError unless a majority of the new ``voters`` is reachable."""
         core = self._core
         alive = [one for one in voters if one == core.node_id or self._replication.is_alive(one)]
         if 2 * len(alive) <= len(voters):
@@ -347,9 +348,9 @@ class Membership:
                 "quorum; bring the others back first"
             )
 
-    # ------------------------------------------------------------ what a leader does by itself
+    # ------------------------------------------------------------ automatic changes
     def tick(self) -> None:
-        """On a leader: register disks and addresses, promote learners that have caught up."""
+        """On a leader, register disk ids and addresses, readmit members, and promote learners that have caught up."""
         core = self._core
         if not core.is_leader:
             self._catch_up.clear()
@@ -380,7 +381,7 @@ class Membership:
         for one in self.latest.members:
             met = self._met.get(one.node_id)
             if met is None or met.outdated or (one.disk and one.disk != met.disk) or met.disk in self.latest.removed:
-                continue  # not met yet, or what was met is its former life
+                continue  # no handshake yet, or only one from an earlier incarnation
             if not one.disk or (met.address and met.address != one.address):
                 news.append((one.node_id, met.disk, met.address))
         if news:
@@ -393,7 +394,7 @@ class Membership:
         self._hindrance = reason or self._hindrance
 
     def _follow(self, learner: str) -> None:
-        """End its round when it holds what there was at the beginning, and begin the next one."""
+        """Start the learner's next catch-up round if it has reached the target of the current one."""
         core = self._core
         progress = self._replication.progress.get(learner)
         if progress is None or progress.needs_snapshot or not self._replication.is_alive(learner):
@@ -408,10 +409,10 @@ class Membership:
         return self._core.monotonic() - catch_up.began <= self._core.timing.election_min_s
 
     def _caught_up(self, learner: str) -> bool:
-        """Whether a round took less than an election timeout, and this one has not: a commit would not wait longer for
-        it.
+        """Return whether the learner's previous and current catch-up rounds are both shorter than an election timeout.
 
-        It may lack entries: while clients write there are always some under way.
+        If so, promoting it delays commits by less than that. It may still lack entries, since some are always in
+        flight.
         """
         catch_up = self._catch_up.get(learner)
         return catch_up is not None and catch_up.after_quick and self._is_quick(catch_up)
@@ -429,13 +430,13 @@ class Membership:
 
 
 def configurations(log: WriteAheadLog, covered: int) -> Iterator[Configuration]:
-    """Those in the log after entry ``covered``, in order. Looks at the first byte of every entry there."""
+    """Yield the configurations in the log after entry ``covered``, in order. Scans the first byte of every entry."""
     for payload, index, _ in log.beginning_with(CONFIGURATION, covered + 1):
         yield Configuration.decode(payload, index)
 
 
 def _is_another(old: Member | None, new: Member) -> bool:
-    """Whether the member of this id is another node than before, or one that has lost what it held."""
+    """Return whether ``new`` is a different node than ``old``, or the same node after losing its data."""
     return old is None or (old.voter and not new.voter) or old.disk not in {"", new.disk}
 
 
@@ -448,4 +449,4 @@ def _unset(*_: object) -> None:
 
 
 def _ignored(_result: object, _error: RaftKVError | None) -> None:
-    """What a leader tries by itself it tries again."""
+    """Ignore the result of an automatic change, which the leader retries anyway."""

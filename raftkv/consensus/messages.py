@@ -1,13 +1,13 @@
-"""What members say to each other, and its binary form.
+"""Peer messages and their wire format.
 
-A frame is ``u32 length | u8 kind | body`` (network order). No message relies on another one arriving: any of
-them may be lost, repeated or overtaken, on one connection or across reconnects.
+A frame is ``u32 length | u8 kind | body`` (network order). No message depends on another one arriving: any message may
+be lost, duplicated or reordered, on one connection or across reconnects.
 
-A large frame may travel in fragments, so that others can go in between. Each is a frame itself, its body
-``u32 head | u32 total | u32 offset | bytes``: bytes ``[offset, offset + n)`` of the ``total`` bytes of kind and body.
-The fragments of a frame follow each other in order, and those of two frames are never mixed. The first ``head`` bytes
-are all but the payload that comes last; no fragment holds bytes of both, so that the payload can be put together for
-itself.
+A large frame may be split into fragments, so that other frames can be interleaved. Each fragment is itself a frame with
+the body ``u32 head | u32 total | u32 offset | bytes``, carrying bytes ``[offset, offset + n)`` of the ``total`` bytes
+of kind and body. A frame's fragments are sent in order and never mixed with another frame's fragments. The first
+``head`` bytes are everything before the final payload. No fragment spans that boundary, so the payload can be
+reassembled in its own buffer.
 """
 
 from __future__ import annotations
@@ -25,12 +25,13 @@ Entry: TypeAlias = tuple[bytes, int, int]
 """(payload, index, term), the engine's own order."""
 
 MAX_FRAME_BYTES: Final = 640 * 1024 * 1024
-"""Largest frame accepted: one command of the largest legal size and its envelope. Larger: the link is cut."""
+"""The largest accepted frame: one maximum-size command plus its envelope. A larger frame closes the link."""
 ENTRY_BYTES_MAX: Final = MAX_FRAME_BYTES - 1024 * 1024
-"""Largest log entry, and largest request that a follower forwards: in a frame alone it fits with all that goes before
-it. A larger one would be in the leader's log and never get to a follower."""
+"""The largest log entry or forwarded request, chosen so that it fits in one frame with its headers. A larger entry
+could be appended to the leader's log but never replicated.
+"""
 FRAGMENT_BYTES: Final = 128 * 1024
-"""What one fragment carries. A link of 10 Mbit/s sends it in a tenth of a second."""
+"""The payload size of one fragment. A 10 Mbit/s link sends it in a tenth of a second."""
 
 Buffer: TypeAlias = bytes | memoryview
 
@@ -41,7 +42,7 @@ class AppendEntries:
 
     term: int
     sequence: int
-    """Counts the leader's appends on this link; the reply echoes it, so that stale replies are recognised."""
+    """Numbers the leader's appends on this link. The reply echoes it, so that stale replies can be recognised."""
     commit: int
     prev_index: int
     prev_term: int
@@ -51,51 +52,52 @@ class AppendEntries:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """Leader to a follower that is being sent entries or a snapshot: proves leadership, carries no log position.
+    """Leader to a follower that is receiving entries or a snapshot: asserts leadership without a log position.
 
-    So it may overtake what is on its way; an empty append would name a position that the follower has not reached.
+    A heartbeat may therefore overtake data in flight, whereas an empty append would name an index that the follower
+    lacks.
     """
 
     term: int
     sequence: int
     commit: int
-    """Committed, and acknowledged by this follower in this term (or below): it may apply so much."""
+    """An index that is committed and that this follower has acknowledged in this term, so it is safe to apply."""
 
 
 @dataclass(frozen=True, slots=True)
 class AppendReply:
-    """Follower to leader, only after what it covers is durable."""
+    """Follower to leader: the reply to an append, sent only after the entries it covers are durable."""
 
     term: int
-    """Term of the append that it answers."""
+    """The term of the append being replied to."""
     sequence: int
     next_index: int
-    """First index the follower lacks (success), or from where to send again."""
+    """On success, the first index that the follower lacks. Otherwise, the index from which to resend."""
     reset: bool
     success: bool
 
 
 @dataclass(frozen=True, slots=True)
 class RequestVote:
-    """Candidate to all; its own vote is durable before this leaves."""
+    """Candidate to all voters: requests a vote. Sent only after the candidate's own vote is durable."""
 
     term: int
     last_index: int
     last_term: int
     transfer: bool
-    """The leader asked for this election: stickiness does not apply."""
+    """Whether the election is part of a leadership transfer, which overrides leader stickiness."""
 
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """A granted vote, durable before this leaves."""
+    """A granted vote, sent only after it is durable."""
 
     term: int
 
 
 @dataclass(frozen=True, slots=True)
 class PreVote:
-    """Would you vote for me in ``term``? Changes nothing at the receiver (Raft thesis 9.6)."""
+    """Asks whether the receiver would vote for the sender in ``term``, without changing its state (Raft thesis 9.6)."""
 
     term: int
     last_index: int
@@ -104,14 +106,14 @@ class PreVote:
 
 @dataclass(frozen=True, slots=True)
 class PreVoteGranted:
-    """Yes, to the pre-vote of ``term``."""
+    """Grants the pre-vote for ``term``."""
 
     term: int
 
 
 @dataclass(frozen=True, slots=True)
 class TermNotice:
-    """Your term is old: mine is ``term``. Keeps a node with a higher term from being stuck outside."""
+    """Notifies a peer that its term is stale, so that a sender with the higher ``term`` can rejoin the cluster."""
 
     term: int
 
@@ -125,7 +127,7 @@ class TimeoutNow:
 
 @dataclass(frozen=True, slots=True)
 class ReadProbe:
-    """Leader to follower: am I still your leader in ``term``? (ReadIndex, Raft thesis 6.4)."""
+    """Leader to follower: requests confirmation of leadership in ``term`` (ReadIndex, Raft thesis 6.4)."""
 
     term: int
     round: int
@@ -133,7 +135,7 @@ class ReadProbe:
 
 @dataclass(frozen=True, slots=True)
 class ReadProbeAck:
-    """Yes, in ``term``, to round ``round``."""
+    """Follower to leader: confirms leadership in ``term`` for the probe round ``round``."""
 
     term: int
     round: int
@@ -141,14 +143,16 @@ class ReadProbeAck:
 
 @dataclass(frozen=True, slots=True)
 class ReadIndexRequest:
-    """Follower to leader: from which index on may I serve linearizable reads?"""
+    """Follower to leader: requests a read index for linearizable reads."""
 
     request: int
 
 
 @dataclass(frozen=True, slots=True)
 class ReadIndexReply:
-    """``index`` to wait for and the leader's ``now_ms``; index 0: not the leader, or lost its quorum."""
+    """The read ``index`` and the leader's time. Index 0 means that the sender is not the leader or has lost
+    its quorum.
+    """
 
     request: int
     index: int
@@ -156,10 +160,11 @@ class ReadIndexReply:
 
 
 SEAL_BYTES: Final = 20
-"""What tells a snapshot's file from any other of the same snapshot: its checksums
-(:mod:`persistence.snapshot_file`)."""
+"""The size of a seal: the checksums that distinguish different files of the same snapshot
+(:mod:`persistence.snapshot_file`).
+"""
 REPAIR_TERM: Final = 0
-"""The term of chunks and acknowledgements that belong to a state repair, whose source need not lead. No leader has it."""
+"""The term used in the chunks and acks of a state repair, whose source need not be the leader. No leader has term 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +175,7 @@ class SnapshotChunk:
     index: int
     last_term: int
     total_bytes: int
-    """Of the file: with the seal, it says which one."""
+    """The file size, which together with the seal identifies the file."""
     seal: bytes
     offset: int
     data: bytes
@@ -179,21 +184,21 @@ class SnapshotChunk:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotAck:
-    """The follower holds ``offset`` bytes of the file with that seal, and wants the next."""
+    """Acknowledges ``offset`` bytes of the snapshot file with this seal, and requests the next chunk."""
 
     term: int
     index: int
     seal: bytes
     offset: int
     installed: bool
-    """It needs no more of it: its state and log go on from the snapshot."""
+    """Whether the follower has installed the snapshot and needs no more chunks."""
     damaged: bool
-    """What it was sent does not verify: it cut that off."""
+    """Whether the received data failed verification and was discarded."""
 
 
 @dataclass(frozen=True, slots=True)
 class RepairRequest:
-    """To any member: send me a snapshot that covers ``index`` (:mod:`raftkv.consensus.state_repair`). It is repeated."""
+    """Asks any member for a snapshot that covers ``index`` (:mod:`raftkv.consensus.state_repair`). Sent repeatedly."""
 
     index: int
 
@@ -207,12 +212,12 @@ class RepairReply:
 
 @dataclass(frozen=True, slots=True)
 class ApplyStatus:
-    """From a member whose apply is paused to all others, and their answer (:mod:`raftkv.consensus.apply_recovery`)."""
+    """Broadcast by a member whose apply is paused, and sent in reply (:mod:`raftkv.consensus.apply_recovery`)."""
 
     applied: int
     paused: bool
     valid: bool
-    """The sender's state is right as of ``applied``, so it can repair others."""
+    """Whether the sender's state is correct as of ``applied``, so that it can repair other members."""
     failed_entry: int
     """The entry that the sender has given up on, or 0. The remaining fields describe that failure."""
     aborts: int
@@ -225,7 +230,7 @@ class ApplyStatus:
 
 @dataclass(frozen=True, slots=True)
 class DigestRequest:
-    """Leader to all: digest your state after entry ``index`` (:mod:`raftkv.consensus.verification`)."""
+    """Leader to all: requests a state digest as of entry ``index`` (:mod:`raftkv.consensus.verification`)."""
 
     term: int
     round: int
@@ -234,24 +239,23 @@ class DigestRequest:
 
 @dataclass(frozen=True, slots=True)
 class DigestReport:
-    """Any member to all: its answer to the :class:`DigestRequest` with these fields."""
+    """Any member to all: the reply to the :class:`DigestRequest` with the same term, round and index."""
 
     term: int
     round: int
     index: int
     digest: int
     copied: bool
-    """Its state is an unconfirmed copy of a leader's snapshot, and so no evidence that this leader is right."""
+    """Whether the sender's state is an unconfirmed copy of a leader's snapshot, and so not independent evidence."""
 
 
 @dataclass(frozen=True, slots=True)
 class Application:
-    """Bytes of a layer above (forwarded commands and their replies)."""
+    """Opaque bytes from the server layer (forwarded commands and their replies)."""
 
     data: bytes
     answers: bool = field(default=False, compare=False)
-    """It answers a request, so nobody would send it again. Only the sender's link looks at this: it is not on the
-    wire."""
+    """Whether this is a reply, which is never retransmitted. Used only by the sending link, and not encoded."""
 
 
 Message: TypeAlias = (
@@ -303,7 +307,7 @@ _FIXED: Final[dict[int, tuple[Callable[..., Message], struct.Struct, tuple[str, 
 
 
 def _values(names: tuple[str, ...]) -> Callable[[Message], tuple[Any, ...]]:
-    """The fields of a message as a tuple; attrgetter gives one field bare."""
+    """Return a function that extracts the named fields as a tuple. attrgetter would not wrap a single field."""
     return attrgetter(*names) if len(names) > 1 else lambda message: (getattr(message, names[0]),)
 
 
@@ -313,7 +317,7 @@ _ENCODING_OF: Final[dict[object, tuple[bytes, struct.Struct, Callable[[Message],
 
 
 def encode(message: Message) -> list[bytes]:
-    """The frame of ``message`` as buffers to be written one after the other (large payloads are not copied)."""
+    """Encode ``message`` as a frame, returned as consecutive buffers so that large payloads are not copied."""
     fixed = _ENCODING_OF.get(type(message))
     if fixed is not None:
         head, form, values = fixed
@@ -344,13 +348,13 @@ def _encode_append(message: AppendEntries) -> list[bytes]:
 
 
 def frame_bytes(parts: Sequence[bytes]) -> int:
-    """Length of an encoded frame, without the four bytes that say it."""
+    """Return the length of an encoded frame, excluding the four-byte length prefix."""
     length: int = _LENGTH.unpack_from(parts[0])[0]
     return length
 
 
 def fragments(parts: Sequence[bytes]) -> Iterator[list[Buffer]]:
-    """An encoded frame as fragments, each as buffers to be written one after the other (nothing is copied)."""
+    """Split an encoded frame into fragments without copying. Each fragment is a list of consecutive buffers."""
     total = frame_bytes(parts)
     head = total - len(parts[-1])
     yield from _region((parts[0][_LENGTH.size :], *parts[1:-1]), head, total, 0)
@@ -380,9 +384,9 @@ def _fragment(head: int, total: int, offset: int, size: int, piece: list[Buffer]
 
 
 def decode(frame: memoryview | bytes, tail: bytes = b"") -> Message:
-    """A message from the frame's bytes after the length. Raises ProtocolError on anything malformed.
+    """Decode a frame without its length prefix. Raises ProtocolError if it is malformed.
 
-    ``tail`` are the last bytes of the frame where they are at hand by themselves: a payload that is just these is them.
+    ``tail`` holds the end of the frame if that was reassembled separately. A payload equal to ``tail`` is not copied.
     """
     if not frame:
         msg = "empty peer frame"
@@ -404,7 +408,7 @@ def decode(frame: memoryview | bytes, tail: bytes = b"") -> Message:
 
 
 def _last(body: memoryview, at: int, tail: bytes) -> bytes:
-    """Everything from ``at`` on; ``tail`` itself, not a copy, when that is all of it."""
+    """Return ``body[at:] + tail``, without copying ``tail`` when nothing precedes it."""
     return tail if at == len(body) else bytes(body[at:]) + tail
 
 
@@ -439,7 +443,7 @@ def _decode_append(body: memoryview, tail: bytes) -> AppendEntries:
 
 
 class FrameReader:
-    """Cuts a byte stream into messages and puts those together that came in fragments. Bounded by MAX_FRAME_BYTES."""
+    """Splits a byte stream into messages and reassembles fragmented frames. Buffers at most MAX_FRAME_BYTES."""
 
     __slots__ = ("_buffer", "_head", "_need", "_parts", "_shape", "_tail")
 
@@ -448,16 +452,18 @@ class FrameReader:
         self._parts: list[bytes] = []
         self._need = 0
         self._shape: tuple[int, int] | None = None
-        """(head, total) of the frame that comes in fragments."""
+        """The (head, total) sizes of the frame being reassembled."""
         self._head = BytesIO()
         self._tail = BytesIO()
-        """Grows in place and gives away what it holds: a payload of many megabytes is never copied as a whole."""
+        """The payload being reassembled. BytesIO grows in place and shares its buffer, so a large payload is not
+        copied.
+        """
 
     def feed(self, data: bytes) -> list[Message]:
-        """Messages completed by ``data``.
+        """Return the messages that ``data`` completes.
 
-        Raises ProtocolError on an oversized or malformed frame, and on a fragment that does not go on where the last
-        one ended.
+        Raises ProtocolError on an oversized or malformed frame, or on a fragment that does not continue the previous
+        one.
         """
         if self._need:
             self._need -= len(data)
@@ -492,7 +498,7 @@ class FrameReader:
         return messages
 
     def _put_together(self, body: memoryview) -> bool:
-        """Take in one fragment. True: its frame is complete."""
+        """Add one fragment. Return True if its frame is now complete."""
         piece = body[_FRAGMENT.size :]
         if not piece:
             msg = f"fragment frame of {len(body)} bytes carries nothing"

@@ -1,4 +1,6 @@
-"""A replica on the event loop: links, timers, the log's committer. Implements :class:`raftkv.replicator.Replicator`."""
+"""Runs a Replica on the event loop, with links, timers and log syncing. Implements
+:class:`raftkv.replicator.Replicator`.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,7 @@ from raftkv.replicator import (
 
 TICKS_PER_HEARTBEAT: Final = 5
 COMMIT_NOTICE_S: Final = 0.002
-"""How long followers wait for a new commit index when no entry carries it to them."""
+"""The delay before the leader announces a new commit index that no append has carried to the followers."""
 NOT_MET: Final = PeerInfo()
 
 
@@ -54,14 +56,14 @@ class CommittedLog(WriteAheadLog, Protocol):
 
 
 class RaftNode:
-    """One member, running."""
+    """A running cluster member: connects the sans-I/O Replica to the network, the disk and the clock."""
 
     _log_failure: Exception | None = None
-    """Of another log than the cluster's."""
+    """The write failure of another log on this node, if that caused the halt."""
     on_log_failed: Callable[[Exception], None] | None = None
     """Called once, after the replica has stopped because its log cannot be written."""
     _told_commit = 0
-    """Commit index that every follower that can hear was told."""
+    """The commit index that has been announced to every reachable follower."""
     _told_attempt = 0.0
     _tick_scheduled = _reads_scheduled = _stopped = False
 
@@ -86,9 +88,8 @@ class RaftNode:
         report: Report,
         progress: ApplyProgress | None = None,
     ) -> None:
-        """``first`` is the configuration that the cluster began with, ``known`` where members may be found besides the
-        addresses in the configuration (id to host:port), ``loaded`` is the snapshot
-        that ``machine`` holds already.
+        """``first`` is the bootstrap configuration, and ``known`` maps node ids to fallback addresses (host:port).
+        ``loaded`` is the snapshot that has already been loaded into ``machine``.
         """
         self.me = me
         self._known = known
@@ -125,9 +126,9 @@ class RaftNode:
         self.on_snapshot: list[Callable[[int, int, float], None]] = []
         """Called with (index, bytes, seconds) when a snapshot was written; bytes are 0 when that failed."""
         self.on_received: list[Callable[[], None]] = []
-        """Called when a snapshot of the leader was taken."""
+        """Called when a snapshot from the leader has been installed."""
         self.on_link: list[Callable[[str, bool], None]] = []
-        """Called when the connection to or from another member was made, or ended (False): then answers may be lost."""
+        """Called when a connection to or from a peer opens (True) or closes (False). Replies may be lost on close."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._commit_timer: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -136,7 +137,7 @@ class RaftNode:
         self._pulse_ends = Event()
 
     def _connect(self) -> None:
-        """Links and replica tell each other, and us, what happens."""
+        """Connect the callbacks of the links, the replica and this node."""
         self.links.gate = membership = self.replica.membership
         self.links.on_message = self._on_message
         self.links.on_link = self._on_link
@@ -154,18 +155,19 @@ class RaftNode:
         self.replica.apply_recovery.on_event = lambda event, index: self._report.warning(event, index=index)
         self.replica.state_repair.on_repaired.append(self._on_repaired)
 
-    # ------------------------------------------------------------ life
+    # ------------------------------------------------------------ lifecycle
     async def start(self, worked_s: Callable[[], float]) -> None:
-        """Take up the snapshot (the first tick), listen, dial. Raises OSError when the address is taken.
+        """Run the first tick, which adopts the snapshot, then listen and dial. Raises OSError if the address is in use.
 
-        ``worked_s`` tells on another thread how long this one has had the processor.
+        ``cpu_time`` returns the event loop thread's CPU time, and is called from the heartbeat thread.
         """
         self._loop = loop = asyncio.get_running_loop()
         core, durability = self.replica.core, self.replica.durability
 
         # Both run on the log's own thread.
         def durable(_sequence: int) -> None:
-            # A follower answers from here, and a leader's disk is mostly done before its followers: the loop sleeps on.
+            # The event loop rarely needs waking: a follower replies from this thread, and a leader's sync usually
+            # finishes before its followers reply.
             if not durability.let_go(self.links.send_beside) or core.awaits_disk:
                 loop.call_soon_threadsafe(self._on_durable)
 
@@ -183,7 +185,9 @@ class RaftNode:
             self.replica.pulse.beat(worked_s(), self.links.send_beside)
 
     async def stop(self) -> None:
-        """Close links and log. Hand leadership over before (:meth:`transfer_leadership`), or the others wait."""
+        """Close the links and the log. Call :meth:`transfer_leadership` first, or the peers wait for an election
+        timeout.
+        """
         self._stopped = True
         self._pulse_ends.set()
         for timer in (self._timer, self._commit_timer):
@@ -206,9 +210,9 @@ class RaftNode:
             self._loop.call_soon(self._take_turn)
 
     def _take_turn(self) -> None:
-        """After all that arrived together was read: most of it only lets entries be committed.
+        """Process the messages of one event loop iteration. Usually they only advance the commit index.
 
-        What clients send when they are answered is read before the next entry is made, and gets into it.
+        Requests that clients send after their replies are read before the next entry is built, so they join that entry.
         """
         if self.replica.core.changed or self._stopped:
             self._tick()
@@ -238,25 +242,25 @@ class RaftNode:
             if core.halted != self._reported_halt:
                 self._reported_halt = core.halted
                 self._report.error("node stopped serving", reason=core.halted)
-            self._tell_snapshot_waiters(0, NodeStoppedError(core.halted))  # no tick comes that would see it written
+            self._tell_snapshot_waiters(0, NodeStoppedError(core.halted))  # no further tick will see the snapshot finish
             failure = core.log.failed or self._log_failure
             if failure is not None and self.on_log_failed is not None:
                 tell, self.on_log_failed = self.on_log_failed, None
                 tell(failure)
             return
         if replica.has_more_to_do:
-            self._schedule_tick()  # a long replay goes on piece by piece, so that other work gets its turn
+            self._schedule_tick()  # a long replay proceeds in slices, so that other work can run
         self._plan_notice()
 
     def _plan_notice(self) -> None:
-        """Followers have to hear of a new commit index soon: they cannot serve what it covers before."""
+        """Schedule an announcement of a new commit index, which followers need before they can serve the entries."""
         core = self.replica.core
         commit = core.committed
         if commit != self._told_commit and self._commit_timer is None and core.is_leader and self._loop is not None:
             self._commit_timer = self._loop.call_later(COMMIT_NOTICE_S, self._announce_commit, commit)
 
     def _announce_commit(self, commit: int) -> None:
-        """By now entries have told of ``commit``, unless there were none."""
+        """Announce ``commit`` to the followers, unless appends have already carried it."""
         self._commit_timer = None
         replication = self.replica.replication
         if self.replica.core.is_leader:
@@ -273,7 +277,7 @@ class RaftNode:
         self._plan_notice()
 
     def _on_bytes(self, peer: str) -> None:
-        """Whatever it is, its sender is alive."""
+        """Treat any data from ``peer`` as evidence that it is alive."""
         self.replica.replication.heard_from(peer)
 
     def _on_link(self, peer: str, up: bool) -> None:
@@ -296,20 +300,20 @@ class RaftNode:
             self._plan_notice()
 
     def _on_hindrance(self, reason: str) -> None:
-        self._report.warning("a damaged member cannot be taken back", reason=reason)
+        self._report.warning("a damaged member cannot be readmitted", reason=reason)
 
     def _on_configuration(self, configuration: Configuration) -> None:
         self._report.info("members", members=configuration.listed(), index=configuration.index)
         self._set_members()
 
     def _set_members(self) -> None:
-        """Links to all other members, and to those that still have to be told that they are members no more."""
+        """Maintain links to all other members, and to removed members that have not yet learned of their removal."""
         me = self.me.node_id
         members = {one.node_id: one.address for one in self.replica.membership.latest.members if one.node_id != me}
         for peer in self.replica.replication.leaving:
             members.setdefault(peer, "")
         if self.me.former and not members:
-            members = self._known  # it has lost the log that named them, and they may not find it where it is now
+            members = self._known  # the member list was lost with the log, and the peers may not know this node's address
         self.links.set_members(members)
 
     def _on_leader_change(self, leader: str) -> None:
@@ -319,14 +323,14 @@ class RaftNode:
 
     def _on_snapshot(self, index: int, success: bool) -> None:
         snapshots = self.replica.snapshots
-        if snapshots.started != self._told_attempt:  # else nothing was applied since the last one, and nothing written
+        if snapshots.started != self._told_attempt:  # otherwise nothing was applied since the last snapshot, so none was written
             self._told_attempt = snapshots.started
             size = snapshots.newest.size_bytes if success and snapshots.newest is not None else 0
             for listener in self.on_snapshot:
                 listener(index, size, self._clock.monotonic() - snapshots.started)
         reason = "" if success else snapshots.failure
         error = None if success else NoLeaderError(f"the snapshot could not be written: {reason}", code="ERR")
-        if reason not in {"", self._snapshot_trouble}:  # attempts follow, and are not told of while nothing changes
+        if reason not in {"", self._snapshot_trouble}:  # retries with the same error are not logged
             self._report.warning("snapshot failed, and will be tried again", index=index, reason=reason)
         self._snapshot_trouble = reason
         self._tell_snapshot_waiters(index if success else 0, error)
@@ -353,25 +357,25 @@ class RaftNode:
     # ------------------------------------------------------------ Replicator
     @property
     def is_leader(self) -> bool:
-        """Whether this node believes to lead (only a read barrier proves it)."""
+        """Whether this node considers itself the leader. Only a read barrier proves it."""
         return self.replica.core.is_leader
 
     @property
     def leader_id(self) -> str:
-        """Empty when none is known."""
+        """The current leader's id; empty if none is known."""
         return self.replica.leader_id
 
     def propose(self, payload: bytes, done: Applied) -> None:
         self.replica.propose(payload, done)
 
     def refusal(self) -> RaftKVError | None:
-        """Why waiting for a leader is hopeless here; None while it is not.
+        """Return the error for requests that should not wait for a leader on this node, or None if they may wait.
 
-        A node that was removed or not added yet is in order, and the cluster goes on elsewhere: it answers CLUSTERDOWN,
-        at which cluster clients look for the members anew.
+        A node that was removed or not yet added replies CLUSTERDOWN, which makes cluster clients rediscover the
+        members.
         """
         halted = self.replica.core.halted
-        if not halted and self.leader_id:  # asked before every read
+        if not halted and self.leader_id:  # fast path: called before every read
             return None
         if self.replica.membership.latest.get(self.me.node_id) is None:
             return NoLeaderError(halted or "this node is no member of the cluster yet; nothing was done")
@@ -390,7 +394,7 @@ class RaftNode:
     def await_applied(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
         repairing = self.replica.membership.repairing
         if repairing and not self.replica.core.halted:
-            done(NoLeaderError(f"{repairing}; nothing was read"))  # what it had is gone, and it begins empty
+            done(NoLeaderError(f"{repairing}; nothing was read"))  # its data was lost, so its state is incomplete
         else:
             self.replica.reads.await_applied(index, done)
 
@@ -405,7 +409,7 @@ class RaftNode:
                 done(None, error)
                 return
             assert self._loop is not None  # a snapshot was written
-            self._loop.call_soon(cut)  # this is in the middle of the engine's own compaction
+            self._loop.call_soon(cut)  # this callback runs inside the engine's own compaction
 
         def cut() -> None:
             before = log.bytes_on_disk
@@ -419,19 +423,20 @@ class RaftNode:
         self.take_snapshot(written)
 
     def halt(self, reason: str, log_failure: Exception | None = None) -> None:
-        """Stop serving for good; the next tick tells whoever waits. With ``log_failure`` another log of this node, on the
-        same disk, could not be written: that ends as a failure of the own one does.
+        """Stop serving permanently. The next tick fails all pending requests.
+
+        ``log_failure`` is a write error of another log on the same disk, and is handled like a failure of the Raft log.
         """
         self.replica.core.halt(reason)
         self._log_failure = self._log_failure or log_failure
         self._schedule_tick()
 
     def hears(self, peer: str) -> bool:
-        """Whether a member has said anything lately."""
+        """Return whether ``peer`` has sent anything recently."""
         return self.replica.replication.is_alive(peer)
 
     def send_application(self, peer: str, data: bytes, *, answers: bool = False) -> bool:
-        """Bytes for the same layer at ``peer``, or what it is answered; False when they certainly did not leave."""
+        """Send application data, a request or a reply, to ``peer``. Return False if it was definitely not sent."""
         return self.links.send(peer, Application(data, answers))
 
     def supports(self, peer: str, version: int) -> bool:
@@ -478,7 +483,7 @@ class RaftNode:
 
     def _saving_s(self) -> float:
         snapshots = self.replica.snapshots
-        if not snapshots.is_writing or self.replica.core.halted:  # halted, nobody looks whether it has ended
+        if not snapshots.is_writing or self.replica.core.halted:  # a halted node does not poll the writer
             return -1.0
         return self._clock.monotonic() - snapshots.started
 
@@ -515,12 +520,12 @@ class RaftNode:
         )
 
     def transfer_leadership(self, node_id: str | None, done: Callable[[RaftKVError | None], None]) -> None:
-        """New proposals are refused (definitely not done) until the follower has everything and takes over."""
+        """Transfer leadership. New proposals are definitely refused until the target has caught up and taken over."""
         self.replica.transfer.start(node_id or "", done)
         self._schedule_tick()
 
     def change_membership(self, change: MembershipChange, done: Applied) -> None:
-        """One change at a time; ``done`` gets the :class:`Configuration` once it is committed, or why not."""
+        """Propose a membership change. ``done`` gets the :class:`Configuration` once it is committed, or an error."""
         self.replica.membership.change(change, done)
         self._schedule_tick()
 

@@ -1,12 +1,12 @@
-"""What became of a request that the consensus layer could not carry out: one table of causes.
+"""The table of reasons why the consensus layer could not complete a request, and the error for each.
 
-A write is *applied*, *certainly not applied*, or its outcome is *unknown*, and nothing else is ever answered. Which of
-them a cause means is a fact about the log, not a guess about time:
+Every write is reported as *applied*, *definitely not applied*, or of *unknown* outcome. The classification follows from
+the log, never from elapsed time:
 
-* what never became an entry, and an entry whose index another one was committed at, is certainly not applied;
-* an entry that some member may still hold can be committed by a later leader, however long ago it was given up here.
+* A proposal that never became an entry, or whose index was committed with another entry, was definitely not applied.
+* An entry that some member may still hold can be committed by a later leader, however long ago this node gave up on it.
 
-A read that fails read nothing, so its errors are definite.
+A failed read has no effect, so its errors are always definite.
 """
 
 from __future__ import annotations
@@ -20,29 +20,29 @@ from raftkv.errors import BusyError, NodeStoppedError, NoLeaderError, RaftKVErro
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """What a cause means for the client."""
+    """The client-visible error for one cause."""
 
     request: Literal["write", "read"]
     when: str
-    """For the documentation."""
+    """The description shown in the documentation."""
     kind: type[RaftKVError]
-    """Gives code and definiteness."""
+    """The exception class, which determines the error code and whether the error is definite."""
     text: str
-    """Of the error; ``{}`` is what is known only then."""
+    """The error message. ``{}`` is a placeholder for a runtime detail."""
 
 
 class Cause(Enum):
-    """Why there is no result."""
+    """The reason why a request has no result."""
 
-    # -- a proposal that was not taken
+    # -- a proposal that was rejected
     STOPPED = Row("write", "this node had stopped", NodeStoppedError, "{}")
-    NOT_LEADER = Row("write", "this node does not lead", NoLeaderError, "this node does not lead")
+    NOT_LEADER = Row("write", "this node is not the leader", NoLeaderError, "this node does not lead")
     LOG_FAILED = Row("write", "the disk fails", NodeStoppedError, "the log cannot be written: {}")
     HANDING_OVER = Row(
         "write", "leadership is being handed over", NoLeaderError, "leadership is being handed to {}"
     )  # fmt: skip
     QUEUE_FULL = Row(
-        "write", "too much waits for the quorum", BusyError,
+        "write", "too many entries are waiting for the quorum", BusyError,
         "{} batches are waiting for the quorum; nothing was done, try again",
     )  # fmt: skip
     # -- a proposal that became an entry
@@ -51,18 +51,18 @@ class Cause(Enum):
         "another leader's entry took the place of this one; it was not applied",
     )  # fmt: skip
     DISPLACED = Row(
-        "write", "this node lost its leadership, and its entry its place here; others may hold it", UnknownOutcomeError,
+        "write", "this node lost leadership and its entry was truncated; peers may still hold it", UnknownOutcomeError,
         "this node lost its leadership before the entry was committed",
     )  # fmt: skip
     COVERED = Row(
-        "write", "a snapshot of another leader covers its place", UnknownOutcomeError, "a snapshot took the place of the log"
+        "write", "another leader's snapshot covers its index", UnknownOutcomeError, "a snapshot took the place of the log"
     )  # fmt: skip
     LATE = Row(
         "write", "not committed within `request_timeout_ms`", UnknownOutcomeError,
         "the entry was not committed within request_timeout_ms; it may still be applied",
     )  # fmt: skip
     CUT_OFF = Row(
-        "write", "this node lost its leadership, and hears too few members for another leader", UnknownOutcomeError,
+        "write", "this node lost leadership and cannot reach a majority", UnknownOutcomeError,
         "this node hears too few members to have a leader; the entry may be committed elsewhere",
     )  # fmt: skip
     STOPPED_MEANWHILE = Row(
@@ -70,13 +70,13 @@ class Cause(Enum):
     )  # fmt: skip
     # -- a read
     READ_STOPPED = Row("read", "this node has stopped", NodeStoppedError, "{}")
-    READS_FULL = Row("read", "too many reads wait", BusyError, "{} reads are waiting; try again")
+    READS_FULL = Row("read", "too many reads are waiting", BusyError, "{} reads are waiting; try again")
     READ_LATE = Row(
         "read", "no leader confirmed it, or its entries did not come, within `request_timeout_ms`", NoLeaderError,
         "no leader confirmed the read, or its entries did not come, within request_timeout_ms; nothing was read, try again",
     )  # fmt: skip
     WAIT_HOPELESS = Row(
-        "read", "this node has lost its leader, and hears too few members for another one", NoLeaderError,
+        "read", "this node has no leader and cannot reach a majority", NoLeaderError,
         "this node hears too few members to have a leader; nothing was done, ask another node",
     )  # fmt: skip
     TOKEN_LATE = Row(
@@ -89,15 +89,15 @@ class Cause(Enum):
         BusyError,
         "{}; nothing was read, try again, or ask another node",
     )
-    SYNCS_FULL = Row("read", "too many wait for a sync", BusyError, "{} commands are waiting for a sync; try again")
+    SYNCS_FULL = Row("read", "too many commands are waiting for a sync", BusyError, "{} commands are waiting for a sync; try again")
 
     def error(self, known: object = "") -> RaftKVError:
-        """What the client is told."""
+        """Build the error for the client, with ``detail`` in the message."""
         return self.value.kind(self.value.text.format(known))
 
 
 def table() -> str:
-    """The table of ``docs/architecture/consensus.md``, in Markdown."""
+    """Render the Markdown table for ``docs/architecture/consensus.md``."""
     lines = ["| request | what happened | error | definite |", "|---|---|---|---|"]
     for cause in Cause:
         row = cause.value

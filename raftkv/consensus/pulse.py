@@ -1,19 +1,19 @@
-"""Being busy is not being dead: the pulse of a member whose event loop works.
+"""Sends heartbeats from a background thread while the event loop is busy with a long command.
 
-Theory: Raft takes silence for death, and all that a member says leaves from its event loop. A transaction of a million
-commands, a union of large sets or a FLUSHALL keeps that loop for seconds: the leader would lose its office over it, its
-successor would have the same to do, and clients that try again would have it done twice.
+Raft treats silence as failure, and a member sends all its messages from the event loop. A million-command transaction,
+a union of large sets or a FLUSHALL blocks that loop for seconds. The leader would be deposed, its successor would block
+on the same command, and retrying clients would run it twice.
 
-So a thread beside the loop says again what the member said last to show that it lives: a leader its heartbeats, a
-follower its answer to one. What comes twice is what any network may deliver, so no promise rests on it. The heartbeats
-name what the leader commits meanwhile, and the followers begin with the long command when it does.
+A background thread therefore repeats the member's last liveness message: a leader's heartbeat or a follower's reply to
+one. Any network may duplicate messages, so safety is unaffected. The heartbeats carry the leader's current commit
+index, so followers start the long command at the same time as the leader.
 
-**Working is not hanging.** Only who uses the processor works. A loop that waits for a disk or a lock does not, nor does
-a process that was stopped. And as a loop can also turn for ever, the pulse ends after :data:`WORK_S_MAX`.
+Heartbeats are sent only while the event loop is using the CPU, not while it waits for a disk or a lock or the process
+is stopped. They also stop after :data:`WORK_S_MAX`, in case of an infinite loop.
 
-Caveats. The thread needs the interpreter now and then: no single step of a command may keep it for as long as an
-election timeout. And it writes only on a connection that has nothing queued: a follower that is being sent many
-megabytes may miss its leader; the others hear it, and do not vote.
+Caveats. The thread needs the GIL, so no single step of a command may hold it for an election timeout. The thread also
+writes only to connections with nothing queued. A follower that is receiving many megabytes may therefore time out, but
+the other followers still have leader contact and refuse to vote.
 """
 
 from __future__ import annotations
@@ -28,17 +28,19 @@ from raftkv.consensus.messages import AppendReply, Heartbeat
 from raftkv.consensus.replication import Progress, Replication
 
 LATE_HEARTBEATS: Final = 2
-"""After so long without a turn the loop was busy with something else, or the process was stopped."""
+"""After this many heartbeat intervals without a tick, the event loop was busy or the process was stopped."""
 WORK_SHARE: Final = 0.02
-"""Of the time between two beats a working loop has the processor for at least so much, on a busy machine, too."""
+"""The minimum share of CPU time between two beats for the event loop to count as working, even on a loaded machine."""
 WORK_S_MAX: Final = 60.0
-"""A loop that had no turn for so long is taken for one that never ends."""
+"""An event loop that has not ticked for this long is assumed to be stuck."""
 
 Send = Callable[[str, Heartbeat | AppendReply], object]
 
 
 class Pulse:
-    """Of one member. :meth:`turn` is called on the loop, :meth:`beat` beside it."""
+    """Keeps a busy member's heartbeats going. :meth:`on_tick` runs on the event loop, :meth:`beat` on its own
+    thread.
+    """
 
     def __init__(self, core: Core, election: ElectionGuard, replication: Replication, appends: AppendGuard) -> None:
         self._core = core
@@ -51,10 +53,10 @@ class Pulse:
         self._answers: tuple[tuple[str, AppendReply], ...] = ()
 
     def turn(self) -> None:
-        """The loop has its turn. If that comes late, heartbeats and answers to them may be here, and unread.
+        """Record a tick and the messages to repeat. If the tick is late, discount the delay from the Raft timers.
 
-        Who judged by the clock would start an election, or miss its quorum, for a silence of its own making. But some of
-        the time always counts, or a loop that is late at every turn would judge nothing at all.
+        After a late tick, heartbeats and replies may be waiting unread, and counting the delay would trigger a spurious
+        election or quorum loss. Part of the delay always counts, so that timers still expire if every tick is late.
         """
         core = self._core
         now = core.monotonic()
@@ -67,7 +69,7 @@ class Pulse:
         self._answers = () if core.is_leader or core.halted else self._appends.last_answer()
 
     def beat(self, worked_s: float, send: Send) -> None:
-        """A heartbeat has passed, and the loop's thread has had the processor for ``worked_s`` so far."""
+        """Repeat the last liveness messages if the event loop is busy. ``cpu_s`` is its thread's total CPU time."""
         now = self._core.monotonic()
         passed, self._beaten = now - self._beaten, now
         worked, self._worked_s = worked_s - self._worked_s, worked_s

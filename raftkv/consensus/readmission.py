@@ -1,23 +1,22 @@
-"""A damaged disk: its node comes back as another one under the same id.
+"""Readmits a node after disk corruption, as a new member under its old node id.
 
-Theory: Raft rests on what servers remember. A server that has lost a part of its log has forgotten what it
-acknowledged, and may have forgotten whom it voted for: it must not go on as the voter that it was. To the group it is
-one server that is gone, and a new one that happens to have the same id.
+A server that has lost part of its log may have forgotten entries it acknowledged and votes it cast, so it must not
+continue as the same voter. The cluster treats it as one server that left and a new one with the same id.
 
-So its directory gets a new disk id and remembers the old ones (``former``). It tells them to the leader, which makes
-**one** change: this member votes no more, its disk is the new one, and the former ones count as removed. That is the
-removal of one voter and the addition of a learner, so any two majorities still share a server. From there on it is a
-learner like any other: it gets everything, and is promoted when it has caught up.
+Its data directory gets a new disk id and remembers the old ones (``former``). The node reports them to the leader,
+which makes **one** change: the member becomes a learner with the new disk id, and the former ids count as removed. That
+removes one voter and adds one learner, so any two majorities still overlap. The node then catches up and is promoted
+like any other learner.
 
-What holds until then:
+Until then:
 
-* a node whose configuration has another disk in its place does not talk to it: its votes and acknowledgements would
-  count as those of the voter that it was (:meth:`raftkv.consensus.membership.Membership.admit`). That also goes for
-  links that stand already, when another leader takes the change back, or when the other node knew no members yet as it
-  let this one in: its messages are dropped, and the links made anew;
-* the configurations of its former life that it finds in the log do not make it a voter (:meth:`Core.is_own`);
-* the change is refused, as a removal is, when it leaves no majority of voters that answer: two of three that were
-  damaged at once do not come back by themselves, because nobody knows what only they held.
+* A node whose configuration has a different disk id for it refuses it, because its votes and acknowledgements would
+  count as the old voter's (:meth:`raftkv.consensus.membership.Membership.admit`). This also applies to open links, if a
+  new leader rolls the change back or the peer had no configuration when it accepted the link: messages are dropped and
+  the links are reopened.
+* Configurations in the log that name its earlier incarnation do not make it a voter (:meth:`Core.is_own_disk`).
+* Like a removal, the change is refused if it leaves no reachable majority. If two of three nodes are corrupted at once
+  they do not recover automatically, because committed entries may have existed only on them.
 """
 
 from __future__ import annotations
@@ -29,7 +28,9 @@ from raftkv.consensus.configuration import Configuration, Member, Readmit
 from raftkv.consensus.core import Core
 
 FRESH_S: Final = 5.0
-"""A node that asked longer ago may be gone again. One that waits asks more often: it and the leader keep dialling."""
+"""Readmission requests expire after this long. A waiting node renews its request sooner, each time it is dialled or
+dials.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,23 +40,23 @@ class _Asked:
 
 
 class Readmission:
-    """Who asks to be taken back with another disk."""
+    """Tracks the members that have requested readmission with a new disk id."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._asked: dict[str, _Asked] = {}
 
     def ask(self, change: Readmit) -> None:
-        """A member proved to know the secret, and says this of itself."""
+        """Record a readmission request from an authenticated member."""
         self._asked[change.node_id] = _Asked(change, self._core.monotonic())
         self._core.changed = True
 
     def forget(self, peer: str) -> None:
-        """``peer`` was met with the disk that its place belongs to."""
+        """Drop the request of ``peer``, which has connected with its registered disk id."""
         self._asked.pop(peer, None)
 
     def next(self, latest: Configuration) -> Readmit | None:
-        """What a leader should propose."""
+        """Return the next readmission that the leader should propose, or None."""
         since = self._core.monotonic() - FRESH_S
         for asked in self._asked.values():
             change = asked.change
@@ -65,10 +66,9 @@ class Readmission:
 
 
 def is_former(member: Member | None, disk: str, former: tuple[str, ...]) -> bool:
-    """Whether the member's place is that of an earlier life of ``disk``, which had the ids ``former``.
+    """Return whether ``member`` is an earlier incarnation of the node that now has ``disk`` and once had ``former``.
 
-    A voter whose disk nobody has written down yet is one of before, too: nobody becomes a voter with an unknown disk
-    again.
+    A voter with no registered disk id also counts as one, because a node is only promoted once its disk id is known.
     """
     if member is None or not former or member.disk == disk:
         return False

@@ -1,14 +1,14 @@
 """Linearizable reads without a log entry: ReadIndex (Raft thesis 6.4).
 
-A leader notes its commit index, asks whether it still leads, and when a majority says yes, everything committed up to
-that index is all that a read, which arrived before the question, can be required to see. One round of questions
-serves all reads that waited for it. A follower asks the leader for such an index and waits until it has applied it.
+The leader records its commit index and probes the voters to confirm that it is still the leader. Once a majority
+confirms, every read that arrived before the probe may be served at that index. One probe round serves all reads that
+were waiting for it. A follower requests a read index from the leader and waits until it has applied that index.
 
-With ``read_lease`` a round is worth more: for a while after it a leader answers at once
-(:mod:`raftkv.consensus.lease`), and a read that finds the lease ageing sends the next round without waiting for it.
+With ``read_lease``, a confirmed round also lets the leader serve reads immediately for a while
+(:mod:`raftkv.consensus.lease`). A read that finds the lease half expired starts the next round without waiting for it.
 
-Two conditions are easy to forget: a new leader must have committed an entry of its own term first (its commit index may
-lag behind what the old one acknowledged: RedisRaft #19), and the question must be sent after the read arrived.
+Two conditions are easy to miss. A new leader must first commit an entry of its own term, because its commit index may
+lag behind what the old leader acknowledged (RedisRaft #19). And the probe must be sent after the read arrived.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ Done = Callable[[int, RaftKVError | None], None]
 """(leader's time in ms, None) or (0, error)."""
 
 WAITING_MAX: Final = 100_000
-"""Barriers waiting at one node; one more is refused as busy."""
+"""The limit on waiting read barriers per node. Further reads are refused as busy."""
 ROUNDS_MAX: Final = 1
-"""Rounds in flight at once. What arrives meanwhile shares the next one: measured, fewer and larger rounds win."""
+"""The limit on rounds in flight. Reads that arrive meanwhile share the next round, which measured faster."""
 ROUND_BITS: Final = 48
 WIDEN_S: Final = 0.005
-"""A round begins with as many peers as a majority needs; after so long without it, everybody is asked."""
+"""A round first probes only enough peers for a majority. If it is unconfirmed after this long, it probes all voters."""
 
 
 @dataclass(slots=True)
@@ -41,12 +41,12 @@ class _Round:
     reads: list[_Waiting]
     deadline: float
     started: float = 0.0
-    """When it was sent, or a moment before."""
+    """A time no later than when the round's probes were sent."""
     widened: bool = False
-    """All peers were asked, not just as many as are needed."""
+    """Whether all voters were probed, not just enough for a majority."""
     acks: set[str] = field(default_factory=set)
     leader: str = ""
-    """Of a follower's request: who was asked."""
+    """For a follower's read index request, the leader that it was sent to."""
 
 
 @dataclass(slots=True)
@@ -54,7 +54,7 @@ class _Waiting:
     deadline: float
     done: Done
     late: Cause = Cause.READ_LATE
-    """Why it failed when its time is over."""
+    """The error to report if the deadline passes."""
     index: int = 0
 
 
@@ -66,25 +66,25 @@ class _Confirmed:
 
 
 class ReadIndex:
-    """Barriers of this node, and of followers when it leads."""
+    """Implements read barriers for this node and, on the leader, for its followers."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._waiting: list[_Waiting] = []
         self._rounds: dict[int, _Round] = {}
-        # Not 0: an answer to a request of this node before its restart must not pass for one of after it.
+        # Start at a random number, so that a reply to a request from before a restart cannot match a new request.
         self._round = core.rng.getrandbits(ROUND_BITS)
         self._answered_last = list(core.peers)
-        """Peers, the ones to ask first in front: a round needs the answers of half of them only."""
+        """The other voters, most responsive first. A round needs replies from only half of them."""
         self._requests: dict[int, _Round] = {}
         self._refusal = ("", 0.0)
-        """Who said last that it does not lead, and until when it is not asked again."""
+        """The last node that replied that it is not the leader, and the time until which it is not asked again."""
         self._confirmed: list[_Confirmed] = []
         self.lease = Lease(core)
         self.rounds_total = 0
 
     def barrier(self, done: Done) -> None:
-        """Call ``done`` when the local state may be read; within the request timeout, or with an error."""
+        """Call ``done`` once the local state is safe to read, or with an error within the request timeout."""
         core = self._core
         if core.halted:
             done(0, Cause.READ_STOPPED.error(core.halted))
@@ -99,9 +99,7 @@ class ReadIndex:
             self._waiting.append(_Waiting(core.monotonic() + core.timing.request_s, done))
 
     def await_applied(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
-        """Call ``done`` when entry ``index`` is applied here, whoever leads; within the request
-        timeout, or with an error.
-        """
+        """Call ``done`` once entry ``index`` is applied locally, or with an error within the request timeout."""
         core = self._core
         if core.halted:
             done(Cause.READ_STOPPED.error(core.halted))
@@ -120,24 +118,24 @@ class ReadIndex:
 
     @property
     def idle(self) -> bool:
-        """Nothing waits and nothing is under way."""
+        """Whether no read is waiting and no round is in flight."""
         return not (self._waiting or self._rounds or self._requests or self._confirmed)
 
     # ------------------------------------------------------------ progress
     def finish(self) -> None:
-        """Answer what is confirmed and applied, and start nothing: more reads may be about to arrive."""
+        """Complete reads that are confirmed and applied, but start no round, since more reads may be arriving."""
         if self._confirmed:
             self._finish()
 
     def pump(self) -> None:
-        """Start what can be started, finish what is confirmed and applied, fail what is too late."""
+        """Start a round if possible, complete reads that are confirmed and applied, and fail expired reads."""
         if self.idle:
             return
         core = self._core
         if core.halted:
             self.give_up(Cause.READ_STOPPED.error(core.halted))
             return
-        # Before asking again: what is too late must not hide in one question after the other.
+        # Expire first, or an overdue read could move from one round to the next without ever failing.
         self._finish()
         self._expire()
         if self._waiting:
@@ -146,7 +144,8 @@ class ReadIndex:
             else:
                 self._ask_leader()
         if self._rounds and core.is_leader:
-            # Once deposed, a question asked again would carry the new leader's term: it took this node for a rival.
+            # A deposed leader must not probe: the probe would carry the new leader's term and look like a second
+            # leader.
             self._probe_others()
         self._finish()
 
@@ -171,7 +170,7 @@ class ReadIndex:
             self._core.wire.send(peer, probe)
 
     def _probe_others(self) -> None:
-        """Who was asked first does not answer: ask everybody, and ask others first from now on."""
+        """Probe all voters for rounds that are still unconfirmed, and move the slow peers to the back of the order."""
         now = self._core.monotonic()
         for number, waiting in self._rounds.items():
             if not waiting.widened and now - waiting.started >= WIDEN_S:
@@ -210,7 +209,7 @@ class ReadIndex:
                     read.done(one.now_ms, None)
 
     def _expire(self) -> None:
-        """Rounds that got no majority go back to waiting; reads past their own deadline fail."""
+        """Requeue the reads of rounds that timed out, and fail reads that are past their deadline."""
         now = self._core.monotonic()
         for pending in (self._rounds, self._requests):
             for number in [number for number, one in pending.items() if now > one.deadline]:
@@ -220,7 +219,7 @@ class ReadIndex:
             late = [one for one in self._waiting if one.deadline <= now]
             self._waiting = [one for one in self._waiting if one.deadline > now]
         for confirmed in self._confirmed:
-            # Confirmed, but this node does not catch up: the link on which entries would come may be cut.
+            # Confirmed, but this node is not catching up, perhaps because its link from the leader is down.
             if confirmed.reads and confirmed.reads[0].deadline <= now:
                 late += [one for one in confirmed.reads if one.deadline <= now]
                 confirmed.reads = [one for one in confirmed.reads if one.deadline > now]
@@ -231,12 +230,12 @@ class ReadIndex:
             one.done(0, Cause.READ_PAUSED.error(paused) if paused else one.late.error(one.index))
 
     def _wait_again(self, asked: _Round) -> None:
-        """Its reads go back to those that wait, oldest first: the first one's deadline stands for all."""
+        """Requeue a round's reads, keeping the queue sorted so that expiry need only check the first deadline."""
         self._waiting[:0] = asked.reads
         self._waiting.sort(key=lambda one: one.deadline)
 
     def give_up(self, error: RaftKVError) -> None:
-        """No read that waits is answered."""
+        """Fail all waiting reads with ``error``."""
         groups = [self._waiting, *(one.reads for one in (*self._rounds.values(), *self._requests.values()))]
         groups += [one.reads for one in self._confirmed]
         self._waiting, self._confirmed = [], []
@@ -247,14 +246,14 @@ class ReadIndex:
                 read.done(0, error)
 
     def leadership_changed(self) -> None:
-        """Rounds of a former leadership prove nothing any more: their reads wait for the next leader."""
+        """End the lease and requeue the reads of in-flight rounds, which prove nothing after a leadership change."""
         self.lease.end()
         for pending in (self._rounds, self._requests):
             for number in sorted(pending):
                 self._wait_again(pending.pop(number))
 
     def voters_changed(self) -> None:
-        """Rounds in flight asked another group: their reads wait for a round of this one."""
+        """Requeue the reads of in-flight rounds, which probed the previous set of voters."""
         peers = self._core.peers
         self._answered_last = [peer for peer in self._answered_last if peer in peers]
         self._answered_last += [peer for peer in peers if peer not in self._answered_last]
@@ -262,7 +261,7 @@ class ReadIndex:
 
     # ------------------------------------------------------------ messages
     def on_probe(self, peer: str, message: ReadProbe) -> bool:
-        """A leader asks; the caller has checked that it is ours. True: answered."""
+        """Acknowledge a probe from a leader that the caller has validated. Return whether the reply was sent."""
         return self._core.wire.send(peer, ReadProbeAck(message.term, message.round))
 
     def on_probe_ack(self, peer: str, message: ReadProbeAck) -> None:
@@ -277,7 +276,7 @@ class ReadIndex:
             self._confirm(message.round, waiting)
 
     def on_request(self, peer: str, message: ReadIndexRequest) -> None:
-        """A follower wants to serve reads."""
+        """Send a follower a read index once a read barrier has passed."""
         core = self._core
         if not core.is_leader:
             core.wire.send(peer, ReadIndexReply(message.request, 0, 0))
@@ -290,13 +289,14 @@ class ReadIndex:
         self.barrier(answer)
 
     def on_reply(self, message: ReadIndexReply) -> None:
-        """The leader answered: wait until its index is applied here."""
+        """Handle the leader's read index: the reads now wait until that index is applied locally."""
         asked = self._requests.pop(message.request, None)
         if asked is None:
             return
         if message.index:
             self._confirmed.append(_Confirmed(message.index, message.now_ms, asked.reads))
         else:
-            # It leads no more, and this node may not have heard of the next leader: asking at once would be a storm.
+            # The peer is no longer the leader, and this node may not know its successor. Back off to avoid a request
+            # storm.
             self._refusal = (asked.leader, self._core.monotonic() + self._core.timing.heartbeat_s)
             self._wait_again(asked)

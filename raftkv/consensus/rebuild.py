@@ -1,6 +1,6 @@
-"""Rebuilds a replica's state from its own snapshot and log, after a failed apply left it half changed.
+"""Rebuilds a replica's state from its own snapshot and log, after a failed apply left it partially updated.
 
-The work is done on a second state machine, in steps. Subscribers and waiting clients therefore see no old entry a
+The work is done on a second state machine, in steps. Subscribers and blocked clients therefore see no old entry a
 second time, and the replica keeps answering its peers meanwhile.
 """
 
@@ -23,15 +23,15 @@ class Machine(Abortable, State, Protocol):
     """The replicated state machine."""
 
     def discard(self) -> Staged:
-        """Give up the data after a failed apply. The caller releases what is returned."""
+        """Detach the data after a failed apply and return it for the caller to release."""
         ...
 
     def scratch(self) -> Machine:
-        """An empty state machine that has no listeners."""
+        """Return an empty state machine that has no listeners."""
         ...
 
     def take_over(self, scratch: Any) -> None:
-        """Become the state of ``scratch``, which must not be used afterwards."""
+        """Adopt the state of ``scratch``, which must not be used afterwards."""
         ...
 
 

@@ -1,12 +1,11 @@
-"""One member of the group: the engine, its guards, and the order in which they must act. No I/O of its own.
+"""One Raft member without I/O: the engine, its guards, and the order in which they run.
 
-The contract with the caller (the same as etcd's raft states it): messages and time go in through
-:meth:`Replica.receive` and :meth:`Replica.tick`; the log reports through :meth:`Replica.on_durable`; messages go out
-through the wire at any of these calls. What must be durable before a message leaves is held back inside, so the caller
-may write and send in any order. Callbacks of proposals and reads run at the end of a call, never in the middle of the
-engine's own work.
+The contract with the caller follows etcd's raft. Messages and time enter through :meth:`Replica.receive` and
+:meth:`Replica.tick`, and the log reports progress through :meth:`Replica.on_durable`. Any of these calls may send
+messages. Messages that depend on durability are held back internally, so the caller may write and send in any order.
+Proposal and read callbacks run at the end of a call, never inside the engine.
 
-Every way in ends with the same steps: engine tick (commit, apply), snapshots, reads, callbacks.
+Every entry point ends with the same steps: engine tick (commit, apply), snapshots, reads, callbacks.
 """
 
 from __future__ import annotations
@@ -74,15 +73,15 @@ from raftkv.errors import RaftKVError
 Applied = Callable[[object, RaftKVError | None], None]
 
 PENDING_MAX: Final = 4096
-"""Proposals (batches) not yet applied; one more is refused as busy."""
+"""The limit on unapplied proposals (batches). Further proposals are refused as busy."""
 COMPACT_CHECK_S: Final = 0.1
-"""How often the compaction policy is asked."""
+"""The interval between checks of the compaction policy."""
 
 
 _READ_MESSAGES: Final = frozenset({ReadProbe, ReadProbeAck, ReadIndexRequest, ReadIndexReply})
-"""Concern reads only."""
+"""Messages that affect only reads."""
 _QUIET_MESSAGES: Final = frozenset({AppendEntries, AppendReply, Heartbeat}) | _READ_MESSAGES
-"""Their handlers ask for a tick when one is of use; all others always get one."""
+"""Messages whose handlers request a tick only when needed. All other messages trigger a full tick."""
 
 
 @dataclass(slots=True)
@@ -94,13 +93,13 @@ class _Pending:
 
 
 class Replica:
-    """A member of the group, or a node that waits to become one."""
+    """A member of the Raft group, or a node that is waiting to join it."""
 
     on_leader_change: Callable[[str], None] | None = None
     on_applied: Callable[[float], None] | None = None
-    """Told how many seconds each entry took the state machine."""
+    """Called with the time in seconds that the state machine took to apply each entry."""
     on_reads: Callable[[], None] | None = None
-    """Arranges for ``reads.pump()`` once what else has arrived is taken in, so that it shares the next round."""
+    """Schedules ``reads.pump()`` for after the other pending input, so that more reads share the next round."""
 
     def __init__(
         self,
@@ -126,18 +125,19 @@ class Replica:
         aside: Aside = at_once,
         progress: ApplyProgress | None = None,
     ) -> None:
-        """``first`` is the configuration that the group began with; it counts until log or snapshot hold another.
+        """``first`` is the bootstrap configuration, used until the log or a snapshot provides another.
 
-        ``disk`` and ``address`` are what this node says of itself (see :mod:`raftkv.consensus.configuration`). A node
-        that ``waits_to_join`` has an empty ``first`` and does nothing until a leader finds it; so does one that has
-        ``former`` ids of its disk (:mod:`raftkv.consensus.readmission`).
+        ``disk`` and ``address`` are this node's disk id and peer address (see :mod:`raftkv.consensus.configuration`). A
+        node that ``waits_to_join`` has an empty ``first`` and is idle until a leader contacts it. So is a node with
+        ``former`` disk ids (:mod:`raftkv.consensus.readmission`).
 
-        ``machine`` is empty, and the first tick loads the newest snapshot into it; or it holds the snapshot ``loaded``.
+        ``machine`` either holds the snapshot ``loaded``, or is empty and gets the newest snapshot on the first tick.
 
-        ``snapshot_file`` is any existing file: the engine only tests that there is one when a snapshot exists.
-        ``aside`` runs what may wait for the disk for long beside the loop. Without ``progress``, a restart forgets failed applies.
+        ``snapshot_file`` can be any existing file: the engine only checks that it exists when there is a snapshot.
+        ``background`` runs slow disk operations off the event loop. Without ``progress``, a restart forgets failed
+        applies.
 
-        Raises InvariantError when the log begins after what a snapshot covers.
+        Raises InvariantError if there is a gap between the snapshot and the start of the log.
         """
         seams.install(monotonic, rng)
         newest = store.newest()
@@ -173,7 +173,7 @@ class Replica:
         self._handlers = self._make_handlers()
 
     def _make_recovery(self, progress: ApplyProgress) -> None:
-        """The parts that find and repair a state that is wrong, or that cannot be applied to."""
+        """Create the components that detect and repair a diverged state or a failed apply."""
         self.state_repair = StateRepair(self.core, self.snapshots)
         self.verifier = DigestVerifier(self.core, self.snapshots, self.state_repair)
         self.apply_recovery = ApplyRecovery(
@@ -243,10 +243,10 @@ class Replica:
 
     # ------------------------------------------------------------ in
     def receive(self, peer: str, message: Message) -> None:
-        """A message of another member.
+        """Handle a message from another member.
 
-        Call :meth:`tick` soon after if ``core.wants_tick``, or :meth:`advance` unless ``core.changed`` (once for many
-        messages).
+        Afterwards, if ``core.wants_tick``, call :meth:`tick` soon, or just :meth:`advance` if ``core.changed`` is
+        false. One such call can cover many messages.
         """
         core = self.core
         if core.halted or not self._started:
@@ -276,7 +276,7 @@ class Replica:
             core.changed = True
 
     def tick(self) -> None:
-        """Time has passed or something arrived: commit, apply, elect, send, answer."""
+        """Run a full step after a timer or a message: elections, commit, apply, sending and callbacks."""
         core = self.core
         self.pulse.turn()
         core.changed = core.may_commit = False
@@ -292,7 +292,7 @@ class Replica:
         self._run_callbacks()
 
     def advance(self) -> None:
-        """Commit, apply, answer: what of a tick somebody waits for. Enough unless ``core.changed``."""
+        """Commit, apply and run callbacks: the latency-critical part of a tick, sufficient unless ``core.changed``."""
         core = self.core
         core.may_commit = False
         if not core.halted:
@@ -303,21 +303,23 @@ class Replica:
 
     @property
     def has_more_to_do(self) -> bool:
-        """The next tick should come soon: a replay, or a snapshot that is being loaded, goes on piece by piece."""
+        """Whether the next tick should run soon, because a replay or a snapshot load is proceeding in slices."""
         core = self.core
         if core.committed > core.applied and not core.apply_paused:
             return True
         return self.snapshots.receiver.has_more_to_do or self.apply_recovery.has_more_to_do
 
     def on_durable(self) -> None:
-        """The log reports that more of it is durable. Needs not be called unless ``core.awaits_disk``, or the
-        log's thread could not let go a reply (:meth:`DurabilityGuard.let_go`).
+        """Handle an advance of the log's durable index.
+
+        The call is needed only if ``core.awaits_disk`` is set or the log's sync thread could not send a held reply
+        (:meth:`DurabilityGuard.release_replies`).
         """
         if self.stall.waits_s:
             self.stall.look()
         self.durability.on_durable()
         self.syncing.on_durable()
-        # Not reset before the log was looked at: of what gets durable meanwhile the log has told already.
+        # Clear the flag only after reading the log's state, so that a concurrent sync still sends its notification.
         self.core.awaits_disk = self.core.alone or self.durability.awaits_disk or self.syncing.awaits_disk
         if self.core.may_commit or self.core.alone:
             self.advance()
@@ -326,11 +328,11 @@ class Replica:
         core = self.core
         self.stall.look()
         if self.stall.stalled:
-            self.election.restart_timer()  # a candidate votes for itself, and waits for its disk with everything
+            self.election.restart_timer()  # a candidate syncs its own vote, which would block the event loop
         elif self._started:
             self.election.tick()
         if not core.alone or core.log.durable_sequence >= core.log.sequence or not self._started:
-            # Alone, the engine would commit what is not durable yet: it waits for its log instead.
+            # A sole voter's engine would commit entries that are not durable yet, so it ticks only after the log syncs.
             core.engine.commit()
             core.engine.doTick(0.0)
             self.snapshots.settle()
@@ -357,7 +359,7 @@ class Replica:
         self._request_sync()
 
     def _request_sync(self) -> None:
-        """Once for all that was written: the log's thread is not woken again while it is at it."""
+        """Request one sync for everything written so far, without waking the sync thread twice for the same writes."""
         log = self.core.log
         if log.sequence > max(log.durable_sequence, self._sync_requested):
             self._sync_requested = log.sequence
@@ -369,9 +371,9 @@ class Replica:
             work(*args)
         except RaftKVError as error:
             self.core.halt(str(error))
-        except LogFailedError as error:  # the log's thread found it out in the middle of ``work``
+        except LogFailedError as error:  # the sync thread detected the failure during ``work``
             self.core.halt(_log_failed(error))
-        except Exception as error:  # noqa: BLE001 -- whatever it is, going on could diverge or lose data
+        except Exception as error:  # noqa: BLE001 -- continuing after any error could diverge or lose data
             where = _where(error)
             self.core.halt(f"{type(error).__name__}: {error} (at {where}, applied index {self.core.applied})")
 
@@ -393,7 +395,7 @@ class Replica:
         if (
             self.appends.accept_leader(peer, message.term)
             and message.term == self.core.term
-            and not self.core.engine.is_about_to_campaign  # the answer may be a lease: it promises not to
+            and not self.core.engine.is_about_to_campaign  # the ack may grant a lease, which promises no campaign
         ):
             self.reads.on_probe(peer, message)
 
@@ -405,9 +407,9 @@ class Replica:
 
     # ------------------------------------------------------------ proposals
     def propose(self, payload: bytes, done: Applied) -> None:
-        """Order ``payload``; ``done`` gets the result of apply, or an error.
+        """Append ``payload`` to the log and replicate it. ``done`` gets the result of apply, or an error.
 
-        Its first byte says what it is: 0 for the state machine, :data:`CONFIGURATION` for a change of the group.
+        The first byte is the entry type: 0 for the state machine, :data:`CONFIGURATION` for a membership change.
         """
         core = self.core
         if core.halted:
@@ -421,11 +423,11 @@ class Replica:
         else:
             index = core.log.last_index + 1
             while self._pending and self._pending[-1].index >= index:
-                # From an earlier leadership: its entry lost its place here, but another node may still hold it.
+                # A proposal from an earlier term. Its entry was truncated here, but another node may still hold it.
                 self._fail(self._pending.pop(), Cause.DISPLACED)
             try:
                 core.journal.add(payload, index, core.term)
-            except LogFailedError as error:  # checking first would race with the log's thread
+            except LogFailedError as error:  # checking first would race with the sync thread
                 done(None, Cause.LOG_FAILED.error(error))
                 return
             deadline = core.monotonic() + core.timing.request_s
@@ -436,11 +438,11 @@ class Replica:
 
     @property
     def pending(self) -> int:
-        """Proposals without an answer."""
+        """The number of proposals that have no result yet."""
         return len(self._pending)
 
     def _apply(self, index: int, entry: bytes) -> bool:
-        """The engine found ``entry`` committed. False if apply has paused before it."""
+        """Apply a committed entry for the engine. Return False if apply paused instead."""
         result: object = None
         try:
             if entry[0] == REGULAR:
@@ -494,9 +496,9 @@ class Replica:
     # ------------------------------------------------------------ leadership
     @property
     def leader_id(self) -> str:
-        """Who leads, as far as this node can tell; empty when that is nobody, or somebody who has fallen silent.
+        """The current leader's id; empty if there is none or it has been silent for an election timeout.
 
-        The engine follows its leader until another term begins, which without a majority is never.
+        The engine keeps its leader until a new term begins, which never happens without a majority.
         """
         engine = self.core.engine
         return self._known(engine.leader_id, leads=engine.is_leader)
@@ -523,17 +525,16 @@ class Replica:
 
     # ------------------------------------------------------------ snapshots
     def take_snapshot(self) -> None:
-        """Write a snapshot of the state as it is now, unless one is being written."""
+        """Start a snapshot of the current state, unless one is already being written."""
         self.snapshots.request()
 
     def cut_log(self) -> None:
-        """Drop all entries that the newest snapshot covers and nobody who is there needs
-        (:meth:`Retention.first_needed`).
+        """Delete the entries that the newest snapshot covers and no hold needs (:meth:`Retention.first_needed`).
 
-        Called between two calls, as everything else of this class.
+        Like every method of this class, this must not be called from inside another call.
         """
         core = self.core
-        # A log continues from a snapshot that it overlaps by two entries.
+        # The log must overlap the snapshot by two entries.
         keep_from = min(self.snapshots.index - 1, self.retention.first_needed())
         if keep_from > core.log.first_index:
             core.log.compact_to(keep_from)

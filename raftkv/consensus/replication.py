@@ -1,16 +1,16 @@
-"""What a leader sends, and what it believes of the replies: the reply guard.
+"""Log replication on the leader, and the reply guard that filters stale replies.
 
-Theory: ``next`` is a guess of where a follower's log goes on, ``match`` is knowledge (figure 2). Entries are pipelined
-optimistically after ``next``; a follower whose log is not known yet is probed with one append at a time (as etcd's
-raft calls it).
+``next_index`` is the leader's guess of where a follower's log continues, and ``match_index`` is what it knows (figure
+2). Entries are pipelined optimistically from ``next_index``. A follower whose position is unknown is probed with one
+append at a time, as in etcd's raft.
 
-Faults of the engine that this stops (consensus.md 1, 12, 15):
+The guard works around these pysyncobj defects (consensus.md 1, 12, 15):
 
-* an acknowledgement of an older leadership raises ``match``: **replies echo (term, sequence)**, and one that is
-  not of this term changes nothing;
-* after a conflict, every append of the same flight asks for a reset, and each starts the flight again: only a
-  reply to an append **sent after the last reset** may reset;
-* what is in flight is sent again and again: each follower has a **bounded window** and its own position.
+* An acknowledgement from an earlier term can raise ``match_index``. Replies now echo (term, sequence), and replies from
+  other terms are ignored.
+* After a conflict, every in-flight append is rejected, and each rejection resends the window. Only the rejection of an
+  append sent after the last reset now counts.
+* In-flight entries are resent repeatedly. Each follower now has its own position and a bounded window.
 """
 
 from __future__ import annotations
@@ -25,33 +25,35 @@ from raftkv.consensus.durability import DurabilityGuard
 from raftkv.consensus.messages import AppendEntries, AppendReply, Heartbeat
 
 WINDOW_BYTES: Final = 16 * 1024 * 1024
-"""Entries in flight to one follower; when full, it gets heartbeats only until it acknowledges."""
+"""The limit on bytes in flight to one follower. While its window is full, the follower gets only heartbeats."""
 APPEND_ENTRIES_MAX: Final = 64
 APPEND_BYTES_MAX: Final = 4 * 1024 * 1024
-"""One append carries at most so much (or one larger entry)."""
+"""The size limit of one append, unless a single entry is larger."""
 SLOWEST_LINK_BYTES_S: Final = 1024 * 1024
-"""What is in flight is not taken for lost as long as such a link could still be busy with it."""
+"""The slowest assumed link speed. Data in flight is not considered lost while such a link could still be sending it."""
 
 FIRST_SENT: Final = 2
-"""Entry 1 is the engine's own and the same on every node; it is only ever compared with."""
+"""Entry 1 is created by the engine and is identical on every node, so it is never sent."""
 
 
 @dataclass(slots=True)
 class Progress:
-    """What the leader knows of one follower, in one term."""
+    """The leader's replication state for one follower in one term."""
 
     next_index: int
     match_index: int = 0
     probing: bool = True
     probe_sent: float = -1e9
     floor: int = 0
-    """Resets that answer an append up to this sequence are of an older flight."""
+    """Rejections of appends up to this sequence number predate the last reset and are ignored."""
     began: int = 0
-    """Replies to appends up to this sequence are of another life of this follower as a member."""
+    """Replies to appends up to this sequence number are from the follower's previous membership and are ignored."""
     leaves_at: int = 0
-    """Index of the configuration that removes it; 0 for a member. It still learns that this is committed."""
+    """The index of the configuration that removes this follower, or 0. Replication continues until it sees
+    that commit.
+    """
     told_at: int = 0
-    """Sequence of the append that tells it so: it holds that entry when it answers."""
+    """The sequence number of the first append that tells the follower that its removal is committed."""
     in_flight: deque[tuple[int, int]] = field(default_factory=deque)
     """(last index, bytes) of each unacknowledged append."""
     in_flight_bytes: int = 0
@@ -74,7 +76,7 @@ def _nothing() -> None:
 
 
 class Replication:
-    """The leader's side: one Progress a follower, fresh in every term."""
+    """Replicates the leader's log. Keeps one Progress per follower, reset in every term."""
 
     def __init__(self, core: Core, durability: DurabilityGuard) -> None:
         self._core = core
@@ -85,29 +87,29 @@ class Replication:
         self.contact: dict[str, float] = {}
         self._down: set[str] = set()
         self.leaving: tuple[str, ...] = ()
-        """Former members that still have to be told."""
+        """Removed members that have not yet learned of their removal."""
         self.on_left: Callable[[], None] = _nothing
 
     # ------------------------------------------------------------ links
     def link_up(self, peer: str) -> None:
-        """Whatever was in flight may be lost."""
+        """Restart replication to a reconnected peer, because data in flight may have been lost."""
         self._down.discard(peer)
         self._core.changed = True
         progress = self.progress.get(peer)
         if progress is not None:
-            # Without a match the guess stays: going back to the beginning would ask for a snapshot.
+            # Without a match index, keep the guess: going back to the start would trigger a snapshot transfer.
             progress.restart(progress.match_index + 1 if progress.match_index else progress.next_index)
 
     def link_down(self, peer: str) -> None:
         self._down.add(peer)
 
     def heard_from(self, peer: str) -> None:
-        """Anything arrived from ``peer``."""
+        """Record that something arrived from ``peer``."""
         self.contact[peer] = self._core.monotonic()
 
     # ------------------------------------------------------------ sending
     def send_all(self) -> None:
-        """Send what each follower lacks, and heartbeats where they are due. Only on the leader."""
+        """On the leader, send each follower the entries it lacks, and any heartbeats that are due."""
         core = self._core
         if core.halted:
             return
@@ -124,11 +126,11 @@ class Replication:
             self._let_go()
 
     def begin_anew(self, peer: str) -> None:
-        """The member of this id is another one than before: nothing that was acknowledged under it says anything."""
+        """Discard the progress of ``peer``, because its id now belongs to a new incarnation."""
         self.progress.pop(peer, None)
 
     def members_changed(self, index: int) -> None:
-        """The configuration of entry ``index`` counts from now on."""
+        """Update the tracked followers for the configuration in entry ``index``."""
         core = self._core
         if not core.is_leader or self._term != core.term:
             return
@@ -144,7 +146,7 @@ class Replication:
         self._durability.pass_on_all()
 
     def _let_go(self) -> None:
-        """Forget those that do not answer any more."""
+        """Stop tracking removed members that are unreachable, once their removal is committed."""
         for peer in self.leaving:
             if self._core.committed >= self.progress[peer].leaves_at and not self.is_alive(peer):
                 self._forget(peer)
@@ -156,7 +158,7 @@ class Replication:
         self.on_left()
 
     def is_alive(self, peer: str) -> bool:
-        """Whether it was heard of lately, and can be told something."""
+        """Return whether ``peer`` has sent something recently and its outbound link is up."""
         heard = self._core.monotonic() - self.contact.get(peer, -1e9) < self._core.timing.election_min_s
         return heard and peer not in self._down
 
@@ -169,7 +171,7 @@ class Replication:
         if progress.in_flight and now - progress.last_progress > self.patience_s(progress.in_flight_bytes):
             progress.restart(
                 progress.match_index + 1
-            )  # a lost append or reply: go back to what is known, which may be compacted
+            )  # an append or reply was lost: go back to the match index, which may have been compacted
             core.count("flight_restarts")
         if progress.next_index <= log.first_index or progress.needs_snapshot:
             progress.needs_snapshot = True
@@ -192,11 +194,11 @@ class Replication:
             self._append(peer, progress, [], now)
 
     def patience_s(self, size: int) -> float:
-        """How long ``size`` bytes may stay without an answer before they are sent again."""
+        """Return how long ``size`` bytes may stay unacknowledged before they are resent."""
         return self._core.timing.election_max_s + size / SLOWEST_LINK_BYTES_S
 
     def _heartbeat(self, peer: str, progress: Progress, now: float) -> None:
-        """Without a log position: it may overtake the entries or the snapshot that are on their way."""
+        """Send a heartbeat. It has no log position, so it may overtake entries or a snapshot in flight."""
         core = self._core
         self._sequence += 1
         progress.last_sent = now
@@ -205,7 +207,7 @@ class Replication:
             progress.sent_commit = max(progress.sent_commit, commit)
 
     def last_heartbeat(self) -> tuple[Heartbeat, tuple[tuple[str, Progress], ...]]:
-        """What may be said again as long as nothing else is, and to whom. Each Progress is of that term for ever."""
+        """Return a heartbeat that may be repeated, and its recipients. A Progress is never reused in another term."""
         core = self._core
         followers = tuple(self.progress.items()) if core.is_leader and self._term == core.term else ()
         return Heartbeat(self._term, self._sequence, 0), followers
@@ -249,7 +251,7 @@ class Replication:
         return True
 
     def announce_commit(self) -> bool:
-        """Tell followers that nothing else is on its way to of a new commit index. True when any was told."""
+        """Send the new commit index to followers with nothing in flight. Return True if any append was sent."""
         core = self._core
         commit = int(core.engine.raftCommitIndex)
         now = core.monotonic()
@@ -261,7 +263,7 @@ class Replication:
         return told
 
     def has_told(self, commit: int) -> bool:
-        """Whether every follower that takes entries was sent word that ``commit`` is committed."""
+        """Return whether ``commit`` has been sent to every follower that is currently accepting entries."""
         return all(
             one.sent_commit >= commit or one.probing or one.needs_snapshot or peer in self._down
             for peer, one in self.progress.items()
@@ -269,7 +271,7 @@ class Replication:
 
     # ------------------------------------------------------------ replies
     def on_reply(self, peer: str, message: AppendReply) -> None:
-        """Believe only what answers this leadership."""
+        """Handle an append reply, ignoring replies from other terms or from an earlier membership."""
         core = self._core
         progress = self.progress.get(peer)
         if message.term != core.term or not core.is_leader or progress is None or self._term != core.term:
@@ -295,12 +297,12 @@ class Replication:
             return
         progress.floor = self._sequence
         if message.next_index <= progress.match_index:
-            # It acknowledged more than it says to hold now: a wiped or damaged disk under the same
-            # identity. In this term it is asked for what it acknowledged, and says no; the next leader
-            # knows nothing of that and goes back.
+            # The follower reports less than it acknowledged: a wiped or corrupted disk under the same identity. This
+            # leader keeps probing at the acknowledged index and is rejected. The next leader starts afresh and backs
+            # up.
             self._core.count("follower_lost_acknowledged_data")
             progress.restart(message.next_index)
-            progress.probe_sent = self._core.monotonic()  # not as fast as the two can talk
+            progress.probe_sent = self._core.monotonic()  # avoid a tight retry loop
             return
         progress.restart(message.next_index)
 

@@ -1,7 +1,7 @@
-"""Every place where pysyncobj is touched other than through its documented interface, in one list.
+"""Lists every use of pysyncobj's private interface.
 
-The engine is pinned: :func:`check` refuses to start on another version or when one of the names below has
-gone, because each guard was proved against exactly this code. ``consensus.md`` tells why each is needed.
+The engine version is pinned, because each guard was tested against exactly that code. :func:`check` refuses to start on
+another version or if a name below is missing. ``consensus.md`` explains why each is needed.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ OVERRIDDEN: Final = {
 """Methods that :class:`raftkv.consensus.engine.Engine` replaces, and why."""
 
 CALLED: Final = {
-    "_getLeader": "whom this node follows",
-    "_SyncObj__updateClusterConfiguration": "who votes; the rules of changing it are ours",
+    "_getLeader": "the leader that this node follows",
+    "_SyncObj__updateClusterConfiguration": "sets the voters; the rules for changing them are ours",
 }
-"""Methods without a public name that we call."""
+"""Private methods that this package calls."""
 
 REPLACED: Final = {
     "_SyncObj__serializer": "snapshots are checksummed, streamed and aligned with the log",
     "_SyncObj__lastSerializedEntry": "a snapshot whose file is damaged is written again",
     "_poller": "the event loop polls, not the engine",
-    "_SyncObj__lastResponseTime": "who answered, for check-quorum; who comes to vote under a leader has its chance to",
+    "_SyncObj__lastResponseTime": "last reply times, for check-quorum; a new voter starts with a fresh one",
     "_SyncObj__raftMatchIndex": "what each voter acknowledged to this leader, up to what is durable here",
     "_SyncObj__raftCommitIndex": "what a majority holds is committed at once, and without reading each entry before it",
     "_SyncObj__raftLastApplied": "entries are applied here",
 }
-"""Attributes of an engine that are set from outside."""
+"""Engine attributes that this package writes."""
 
 READ: Final = {
     "_SyncObj__raftElectionDeadline": "0 from the trigger of an election until the tick that begins it",
@@ -51,13 +51,13 @@ READ: Final = {
     "_SyncObj__raftCommitIndex": "the commit index",
     "_SyncObj__noopIDx": "the first entry of the term that this node leads",
 }
-"""Attributes of an engine that we look at."""
+"""Engine attributes that this package reads."""
 
 OF_THE_TRANSPORT: Final = {
     "_onMessageReceived": "a message for the engine",
     "_onNodeConnected": "a member can be reached",
 }
-"""Methods without a public name of the engine's Transport that we call."""
+"""Private methods of the engine's Transport that this package calls."""
 
 GLOBALS: Final = ("createJournal", "monotonicTime", "random")
 
@@ -74,7 +74,7 @@ def check() -> None:
         msg = f"pysyncobj {VERSION} is installed but the guards were proved on {PINNED}; install pysyncobj=={PINNED}"
         raise InvariantError(msg)
     missing = [name for name in (*OVERRIDDEN, *CALLED) if not hasattr(SyncObj, name)]
-    attributes = SyncObj.__init__.__code__.co_names  # they are set there: no engine has to be made to look for them
+    attributes = SyncObj.__init__.__code__.co_names  # assigned in __init__, so no instance is needed
     missing += {name for name in (*REPLACED, *READ) if name not in attributes}
     missing += [name for name in OF_THE_TRANSPORT if not hasattr(Transport, name)]
     missing += [name for name in GLOBALS if not hasattr(syncobj, name)]
@@ -84,10 +84,10 @@ def check() -> None:
 
 
 def install(monotonic: Callable[[], float], rng: random.Random) -> None:
-    """Let the engine take a Journal object, and time and randomness from outside.
+    """Patch the engine to accept a Journal object and to use the given clock and random generator.
 
-    These are module globals of the engine, hence one clock and one generator per process (a simulation of
-    many nodes in one process shares its virtual clock anyway).
+    These are module globals of the engine, so there is one clock and one generator per process. A simulation with many
+    nodes in one process shares its virtual clock anyway.
     """
     check()
     syncobj.createJournal = _create_journal
@@ -96,7 +96,7 @@ def install(monotonic: Callable[[], float], rng: random.Random) -> None:
 
 
 class NullPoller:
-    """Stands in for the engine's poller: nothing is ever polled there."""
+    """Replaces the engine's poller and does nothing."""
 
     def subscribe(self, descr: object, callback: object, eventMask: int) -> None:  # noqa: N803 -- engine's name
         pass

@@ -1,19 +1,19 @@
-"""Takes a leader's snapshot, and loads it beside the state that serves: the follower's side.
+"""The follower's side of a snapshot transfer: receives the file and loads it alongside the live state.
 
-Nothing of what this node has changes until the whole file is here, verified, loaded and durable. A piece is written to
-its file and acknowledged at once. Ticks verify what has arrived, decompress it and build a second state of it, a few
-milliseconds at a time; the file is the queue between. At the end the file gets its name, and engine, log and state
-machine go over to it in one step.
+The node's state does not change until the whole file is received, verified, loaded and durable. Each chunk is written
+to the file and acknowledged immediately. Ticks then verify and decompress the file and build a second state from it, a
+few milliseconds at a time. Finally the file is renamed into place, and the engine, log and state machine switch to it
+in one step.
 
-A part of a file is kept when the link breaks, when the leader changes and when this process ends. It goes on only with
-the very same file: each piece and each acknowledgement says which (size and seal), and the checksums of the chunks,
-each of which covers all before it, prove it again. A part that is useless now is deleted.
+A partial file survives link failures, leader changes and restarts. A transfer resumes only with the identical file:
+every chunk and acknowledgement identifies it by size and seal, and cumulative chunk checksums verify it. An obsolete
+partial file is deleted.
 
-A disk that does not take the file ends the transfer, not the node: what it has stays as it is. The next one begins
-after a pause, which grows with each that was begun in vain; a file for which there is no room is not begun.
+A disk error ends the transfer but leaves the node running and unchanged. Retries back off exponentially, and a transfer
+does not start if the disk has no space for the file.
 
-The snapshot of a state repair (:mod:`raftkv.consensus.state_repair`) arrives the same way, from any member. A leader's
-snapshot takes precedence over it.
+State repair snapshots (:mod:`raftkv.consensus.state_repair`) arrive the same way, from any member. A leader's snapshot
+takes precedence over them.
 """
 
 from __future__ import annotations
@@ -30,26 +30,27 @@ from raftkv.consensus.snapshot_sender import Info
 from raftkv.errors import InvariantError
 
 SLICE_BYTES: Final = 64 * 1024
-"""Content that is loaded in one tick: some milliseconds for the smallest keys."""
+"""The bytes loaded per tick, which take a few milliseconds with the smallest keys."""
 RELEASE_SLOTS: Final = 64
-"""Slots of the state that was replaced which are freed in one tick."""
+"""The slots of the replaced state that are freed per tick."""
 RETRY_S: Final = 1.0
 RETRY_S_MAX: Final = 60.0
-"""Pause after a snapshot that could not be written: from, doubling, and to."""
+"""The backoff after a failed snapshot write doubles from RETRY_S up to this limit."""
 
 Aside = Callable[[Callable[[], None]], Callable[[], bool]]
-"""Runs work that may take long beside the loop. What it returns says whether the work is done, or raises what it
-raised."""
+"""Starts slow work off the event loop. The returned function reports whether the work is done, or re-raises
+its error.
+"""
 
 
 def at_once(work: Callable[[], None]) -> Callable[[], bool]:
-    """An :data:`Aside` that does not wait."""
+    """A :data:`BackgroundRunner` that runs ``work`` synchronously."""
     work()
     return lambda: True
 
 
 class Incoming(Protocol):
-    """A file on its way in (:class:`persistence.incoming.IncomingSnapshot`)."""
+    """A snapshot file being received (:class:`persistence.incoming.IncomingSnapshot`)."""
 
     @property
     def offset(self) -> int: ...
@@ -65,7 +66,7 @@ class Incoming(Protocol):
 
 
 class Staged(Protocol):
-    """A state that is being loaded beside the one that serves (:class:`raftkv.machine.image.Staging`)."""
+    """A state being loaded alongside the live one (:class:`raftkv.machine.image.Staging`)."""
 
     def feed(self, chunk: bytes) -> None: ...
     def finish(self) -> None: ...
@@ -85,7 +86,7 @@ class Repair(Protocol):
 
 
 class _Transfer:
-    """One file, the state that is made of it, and the leadership that it comes from."""
+    """An incoming snapshot: its file, the state being built from it, and the sender and term."""
 
     def __init__(self, message: SnapshotChunk, incoming: Incoming, staged: Staged) -> None:
         self.index, self.last_term = message.index, message.last_term
@@ -103,14 +104,14 @@ class _Transfer:
         return self.term == REPAIR_TERM
 
     def is_of(self, message: SnapshotChunk) -> bool:
-        """Whether the message belongs to the very same file."""
+        """Return whether the chunk belongs to this transfer's file."""
         return (self.index, self.last_term, self.total_bytes, self.seal) == (
             message.index, message.last_term, message.total_bytes, message.seal,
         )  # fmt: skip
 
 
 class SnapshotReceiver:
-    """At most one transfer at a time: from the leader, or from the source of a state repair."""
+    """Receives at most one snapshot at a time, from the leader or from the source of a state repair."""
 
     def __init__(
         self,
@@ -120,7 +121,7 @@ class SnapshotReceiver:
         install: Callable[[str, int, Info, Staged], None],
         aside: Aside,
     ) -> None:
-        """``install(peer, term, info, staged)`` makes the node go over to the snapshot, or halts it."""
+        """``install(peer, term, info, staged)`` switches the node to the snapshot, or halts it."""
         self._core = core
         self._receive = receive
         self._stage = stage
@@ -132,46 +133,46 @@ class SnapshotReceiver:
         self._pause_s = 0.0
         self._not_before = -1e9
         self._refused: tuple[int, int, int] | None = None
-        """Index, term and bytes of the snapshot that the disk refused."""
+        """The index, term and size of the snapshot that could not be written."""
         self.failure: OSError | None = None
-        """With what the disk refused a snapshot that this node still needs; None when nothing stands in its way."""
+        """The disk error for a snapshot that this node still needs, or None."""
         self.on_end: Callable[[str, int, OSError | None], None] | None = None
-        """Called with (file name, bytes, error): it was installed, or failed in a way that is news."""
+        """Called with (file name, size, error) when a snapshot is installed or fails with a new kind of error."""
         self.installed_total = 0
         self.repair: Repair | None = None
 
     @property
     def is_receiving(self) -> bool:
-        """A part of a leader's snapshot is here."""
+        """Whether a transfer is in progress."""
         return self._transfer is not None
 
     @property
     def is_complete(self) -> bool:
-        """All bytes of a snapshot are here: its sender is not needed any more."""
+        """Whether all bytes of the snapshot have arrived, so that its sender is no longer needed."""
         return self._transfer is not None and self._transfer.incoming.offset == self._transfer.total_bytes
 
     @property
     def shortage(self) -> str:
-        """What finds no room; empty unless the disk, or a quota, is too full for a snapshot that this node needs."""
+        """A description of the needed snapshot that does not fit on the disk or in the quota; otherwise empty."""
         if self.failure is None or self._refused is None or not is_full(self.failure):
             return ""
         return f"a snapshot of {self._refused[2]} bytes from the leader: {self.failure.strerror}"
 
     @property
     def has_more_to_do(self) -> bool:
-        """The next tick need not wait for anything."""
+        """Whether the next tick should run immediately."""
         return self._stages or self._released is not None
 
-    # ------------------------------------------------------------ pieces
+    # ------------------------------------------------------------ chunks
     def on_chunk(self, peer: str, message: SnapshotChunk) -> None:
-        """Keep the piece, and say what is here. The caller has checked that ``peer`` leads this term."""
+        """Store and acknowledge a chunk. The caller has checked that ``peer`` is the leader of this term."""
         if not self._is_needed(message.index, message.last_term):
             self._not_needed(peer, message)
             return
         self._take(peer, message)
 
     def on_repair_chunk(self, peer: str, message: SnapshotChunk) -> None:
-        """A piece from the source of a state repair. A sender whose file is not wanted is told to stop."""
+        """Handle a chunk from the source of a state repair. The sender of an unwanted file is told to stop."""
         if self.repair is None or not self.repair.wants(peer, message.index):
             self._core.wire.send(peer, _installed(REPAIR_TERM, message.index, message.seal, message.total_bytes))
         elif self._transfer is None or self._transfer.repairs:
@@ -194,8 +195,8 @@ class SnapshotReceiver:
         self._core.changed = True
 
     def _is_needed(self, index: int, last_term: int) -> bool:
-        """A snapshot that is not newer than what is known to be committed here would take the
-        place of newer entries.
+        """Return whether the snapshot is ahead of the local log and commit index. Otherwise it would replace newer
+        entries.
         """
         return index > self._core.committed and self._core.log.term_at(index) != last_term
 
@@ -207,7 +208,9 @@ class SnapshotReceiver:
         core.wire.send(peer, _installed(message.term, message.index, message.seal, message.total_bytes))
 
     def _transfer_of(self, message: SnapshotChunk) -> _Transfer | None:
-        """The transfer of this file, begun if need be; None when that cannot be now: the leader tries again."""
+        """Return the transfer for this file, starting one if needed. Return None if it cannot start yet; the sender
+        retries.
+        """
         transfer = self._transfer
         if transfer is not None:
             if transfer.is_of(message):
@@ -235,16 +238,18 @@ class SnapshotReceiver:
         self._core.wire.send(transfer.peer, ack)
 
     def _give_up(self, one: SnapshotChunk | _Transfer, error: OSError) -> None:
-        """The disk does not take it: what this node has stays as it is, and the leader will try again."""
+        """Abandon the transfer after a disk error and back off. The local state is unchanged, and the leader
+        retries.
+        """
         core, known = self._core, self.failure
         core.count("snapshots_not_written")
         core.counters["last_snapshot_errno"] = error.errno or 0
-        # What was not begun cost nothing, and is looked at again soon.
+        # A transfer that never started cost nothing, so it is retried soon.
         self._pause_s = min(RETRY_S_MAX, 2 * self._pause_s or RETRY_S) if self._transfer is not None else RETRY_S
         self._not_before = core.monotonic() + self._pause_s
         self._drop()
         self._refused = (one.index, one.last_term, one.total_bytes)
-        if known is None or known.errno != error.errno:  # the first of a kind says it for those that follow
+        if known is None or known.errno != error.errno:  # report each kind of error once
             self.failure = error
             self._tell(one, error)
 
@@ -267,7 +272,7 @@ class SnapshotReceiver:
 
     # ------------------------------------------------------------ slices
     def tick(self) -> None:
-        """A slice of what there is to do."""
+        """Do one slice of loading the snapshot and freeing the replaced state."""
         if self._released is not None and not self._released.release(RELEASE_SLOTS):
             self._released = None
         refused, transfer = self._refused, self._transfer
@@ -299,7 +304,7 @@ class SnapshotReceiver:
                 self._end(transfer)
         elif (core.term, core.engine.leader_id) == (transfer.term, transfer.peer):
             self._end(transfer)
-        # Else the next leader's first piece says whether it has the same file.
+        # Otherwise wait: the next leader's first chunk shows whether it has the same file.
 
     def _load_slice(self, transfer: _Transfer) -> None:
         incoming, core = transfer.incoming, self._core
@@ -346,5 +351,5 @@ def _installed(term: int, index: int, seal: bytes, offset: int) -> SnapshotAck:
 
 
 def follow(term: int, commit: int) -> dict[str, Any]:
-    """Term and commit index for the engine, without entries."""
+    """Build an engine message that carries a term and a commit index, but no entries."""
     return {"type": "append_entries", "term": term, "commit_index": commit}

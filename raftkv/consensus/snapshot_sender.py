@@ -1,15 +1,13 @@
-"""Gives followers that need older entries than the log has a snapshot, piece by piece: the leader's side.
+"""The leader's side of a snapshot transfer: sends a snapshot to followers that need compacted entries.
 
-Each follower has a transfer of its own: a slow one holds nobody up. Of a transfer a bounded window is in flight, and
-the file is read in small pieces, a few at a time. The file stays open, and so whole, when newer snapshots take its
-place: else a follower that needs longer for it than they are apart would begin anew for ever. The log keeps what
-follows it (:mod:`raftkv.consensus.compaction`). A transfer that gets nowhere for PATIENCE_S is given up, and its file
-with it.
+Each follower has its own transfer with a bounded window, so a slow follower delays no other. The file is read a few
+small chunks at a time. It stays open when newer snapshots replace it; otherwise a transfer that takes longer than the
+snapshot interval would restart forever. The log retains the entries after it (:mod:`raftkv.consensus.compaction`). A
+transfer that makes no progress for STALL_TIMEOUT_S is abandoned and its file closed.
 
-A message may be lost, repeated or late. The follower says what it holds of which file, and that is where sending goes
-on.
+Messages may be lost, duplicated or delayed. Sending always resumes from the file and offset that the follower reports.
 
-Any member also sends snapshots to replicas that ask for a state repair (:meth:`SnapshotSender.offer`).
+Any member also sends snapshots to replicas that request a state repair (:meth:`SnapshotSender.offer`).
 """
 
 from __future__ import annotations
@@ -28,15 +26,15 @@ CHUNK_BYTES: Final = 256 * 1024
 WINDOW_CHUNKS: Final = 8
 """Chunks in flight to one follower."""
 CHUNKS_AT_ONCE: Final = 2
-"""Chunks read and sent in one go: each acknowledgement makes room for another two, until the window is full."""
+"""Chunks read and sent per call. Each acknowledgement triggers this many more, until the window is full."""
 PATIENCE_S: Final = 60.0
-"""For so long a file is kept for a follower that does not take more of it."""
+"""A transfer that makes no progress for this long is abandoned."""
 DOUBTS_MAX: Final = 3
-"""A file that does not verify at a follower so often is taken for damaged, and a new one is written."""
+"""After this many verification failures at a follower, the file is assumed corrupt and a new snapshot is written."""
 
 
 class Meta(Protocol):
-    """Where a snapshot ends; ``extra`` is its configuration and the payload of its last entry."""
+    """A snapshot's last index and term. ``extra`` holds its configuration and the payload of its last entry."""
 
     @property
     def index(self) -> int: ...
@@ -64,7 +62,7 @@ class _Sending:
     info: Info
     file: SnapshotFile
     repairs: bool
-    """The peer asked for it; otherwise it is a follower that is behind this leader's log."""
+    """Whether this is a state repair, rather than a catch-up of a follower that is behind the leader's log."""
     acked: int = 0
     sent: int = 0
     doubts: int = 0
@@ -73,7 +71,7 @@ class _Sending:
 
 
 class SnapshotSender:
-    """One transfer a follower that needs one."""
+    """Runs one snapshot transfer per peer that needs one."""
 
     def __init__(
         self,
@@ -83,7 +81,7 @@ class SnapshotSender:
         open_file: Callable[[Info], SnapshotFile],
         write_another: Callable[[], None],
     ) -> None:
-        """``open_file`` raises SnapshotError or OSError; ``write_another`` asks for a new snapshot."""
+        """``open_file`` may raise SnapshotError or OSError. ``write_another`` requests a new snapshot."""
         self._core = core
         self._replication = replication
         self._newest = newest
@@ -91,21 +89,21 @@ class SnapshotSender:
         self._write_another = write_another
         self._sending: dict[str, _Sending] = {}
         self.withholds = False
-        """This node's state is known to be wrong: followers wait rather than get a copy of it."""
+        """Whether snapshots are withheld from followers, because this node's state is known to be wrong."""
 
     @property
     def peers(self) -> tuple[str, ...]:
-        """Who is being given one."""
+        """The peers with a transfer in progress."""
         return tuple(self._sending)
 
     def index(self, peer: str) -> int:
-        """Last entry that the snapshot covers which ``peer`` gets, or would get; 0 without one."""
+        """Return the last index of the snapshot that ``peer`` is receiving or would receive, or 0 if there is none."""
         sending = self._sending.get(peer)
         info = self._newest() if sending is None else sending.info
         return 0 if info is None else info.meta.index
 
     def send(self) -> None:
-        """Give each follower that needs a snapshot the next chunks."""
+        """Send the next chunks to each peer that needs a snapshot."""
         needed: tuple[str, ...] = ()
         if self._core.is_leader and not self.withholds:
             needed = tuple(peer for peer, one in self._replication.progress.items() if one.needs_snapshot)
@@ -113,7 +111,7 @@ class SnapshotSender:
             if not sending.repairs:
                 if peer not in needed:
                     self._end(peer)
-            elif peer in needed or self._core.state_invalid:  # it must catch up first; or this state is in doubt
+            elif peer in needed or self._core.state_invalid:  # the peer must catch up first, or the local state is invalid
                 self._end(peer)
             else:
                 self._send_to(peer)
@@ -141,7 +139,7 @@ class SnapshotSender:
             return
         total = info.size_bytes
         if now - sending.last_ack > self._replication.patience_s(sending.sent - sending.acked):
-            # Lost, or the word that it was installed: the last byte makes the follower say where it stands.
+            # A chunk or the final ack was lost. Resend at least the last byte, so that the follower reports its offset.
             sending.sent, sending.last_ack = min(sending.acked, total - 1), now
         for _ in range(CHUNKS_AT_ONCE):
             if sending.sent >= total or sending.sent - sending.acked >= WINDOW_CHUNKS * CHUNK_BYTES:
@@ -182,14 +180,16 @@ class SnapshotSender:
         self._sending.pop(peer).file.close()
 
     def _distrust(self, peer: str, info: Info) -> None:
-        """Send this file no more; have another one written unless there is one."""
+        """Stop sending a suspect file, and request a new snapshot unless a newer one exists."""
         self._end(peer)
         newest = self._newest()
         if newest is not None and newest.seal == info.seal:
             self._write_another()
 
     def on_ack(self, peer: str, message: SnapshotAck) -> None:
-        """The follower got further; at the end entries go on after the snapshot."""
+        """Continue the transfer from the acknowledged offset. Once the snapshot is installed, resume log
+        replication.
+        """
         core = self._core
         sending = self._sending.get(peer)
         if sending is None or message.term != self._term_of(sending):
@@ -216,9 +216,9 @@ class SnapshotSender:
             core.count("snapshots_doubted")
             self._distrust(peer, info)
             return
-        if offset > sending.acked or offset == info.size_bytes:  # it loads what it has, which may take long
+        if offset > sending.acked or offset == info.size_bytes:  # the follower is loading the complete file, which can be slow
             sending.last_progress = sending.last_ack
-        # Less than before: it lost a part of it, or found it damaged.
+        # A lower offset means that the follower lost or discarded part of the file.
         sending.sent = offset if offset < sending.acked else max(sending.sent, offset)
         sending.acked = offset
         self._send_to(peer)

@@ -1,14 +1,14 @@
-"""Snapshots: written beside the running node, loaded whole or not at all: the snapshot guard.
+"""The snapshot guard: snapshots are written in the background and loaded completely or not at all.
 
-How they get to followers: :mod:`raftkv.consensus.snapshot_sender`, :mod:`raftkv.consensus.snapshot_receiver`.
+Transfers are in :mod:`raftkv.consensus.snapshot_sender` and :mod:`raftkv.consensus.snapshot_receiver`.
 
-Faults of the engine that this stops (consensus.md 5a to 5c, 11):
+The guard works around these pysyncobj defects (consensus.md 5a to 5c, 11):
 
-* a part of a snapshot moves the commit index: nothing reaches the engine **before the file is complete and verified**;
-* a failed load answers success: it **halts the node**, with the reason;
-* an older snapshot cuts the log below acknowledged entries: **one that is not newer is refused**;
-* the engine clears a log that does not start with the snapshot's entries: the two are **aligned** at start, and a log
-  that holds the snapshot's last entry keeps its tail.
+* A partial snapshot advances the commit index. The engine now sees only complete, verified files.
+* A failed load is acknowledged as a success. It now halts the node and reports the reason.
+* An old snapshot can truncate acknowledged entries. A snapshot that is not newer is now refused.
+* The engine clears a log that does not start with the snapshot's entries. The two are now aligned at startup, and a log
+  that contains the snapshot's last entry keeps its tail.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from raftkv.errors import BadValuesError
 from raftkv.replicator import OpenSnapshot, SnapshotFile
 
 NO_OP: Final = b"\x01"
-"""The engine's entry that does nothing; stands for the entry before a snapshot's last one, which is never sent."""
+"""The engine's no-op entry. Used as a placeholder for the entry before a snapshot's last, which is never sent."""
 
 
 class Store(Protocol):
-    """What consensus needs of :class:`persistence.snapshots.SnapshotStore`."""
+    """The part of :class:`persistence.snapshots.SnapshotStore` that consensus uses."""
 
     def newest(self) -> Info | None: ...
     def read(self, info: Any) -> Iterator[bytes]: ...
@@ -58,19 +58,19 @@ class Writer(Protocol):
 
     def start(self, index: int, term: int, extra: bytes, chunks: Callable[[], Iterable[bytes]]) -> None: ...
     def poll(self) -> bool | None:
-        """None while it runs (or nothing runs), then once True or False."""
+        """Return None while writing or idle. Return True or False once, when a write has finished."""
         ...
 
     @property
     def running(self) -> bool: ...
     @property
     def failure(self) -> OSError | BadValuesError | None:
-        """Why the last one failed, when the system refused it or values could not be written."""
+        """Why the last snapshot failed, if the cause was an operating system error or unserializable values."""
         ...
 
 
 class State(Protocol):
-    """What a snapshot is taken of, and loaded into."""
+    """The state machine operations for dumping and loading snapshots."""
 
     def dump(self) -> Iterable[bytes]: ...
     def load(self, chunks: Iterable[bytes]) -> None: ...
@@ -79,7 +79,7 @@ class State(Protocol):
 
 
 class Snapshots:
-    """Serializer of the engine; has the sender and the receiver."""
+    """Implements the engine's serializer, and owns the snapshot sender and receiver."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class Snapshots:
         loaded: Info | None = None,
         aside: Aside = at_once,
     ) -> None:
-        """``loaded`` is the snapshot that the state machine holds already."""
+        """``loaded`` is the snapshot that has already been loaded into the state machine."""
         self._core = core
         self._membership = membership
         self._store = store
@@ -107,46 +107,46 @@ class Snapshots:
         self._not_before = -1e9
         self.newest = store.newest()
         self.previous_index = 0
-        """Last entry that the snapshot before the newest covers, as far as known: it may have to serve in its place."""
+        """The last index of the previous snapshot, if known. That snapshot is the fallback if the newest is corrupt."""
         self.is_unconfirmed_copy = False
-        """The state came from a leader's snapshot, and no comparison of digests has confirmed it since."""
+        """Whether the state came from a leader's snapshot and no digest comparison has confirmed it since."""
         self.on_written: Callable[[int, bool], None] | None = None
         self.sender = SnapshotSender(core, replication, lambda: self.newest, store.open, self._write_another)
         self.receiver = SnapshotReceiver(core, store.receive, state.stage, self._install, aside)
 
     @property
     def index(self) -> int:
-        """Last entry that the newest snapshot covers; 0 without one."""
+        """The last index that the newest snapshot covers, or 0."""
         return self.newest.meta.index if self.newest else 0
 
     @property
     def checking(self) -> bool:
-        """A snapshot is being written, or was asked for."""
+        """Whether a snapshot is being written or has been requested."""
         return self._writer.running or self._requested
 
     @property
     def is_writing(self) -> bool:
-        """A snapshot of this node is being written, since :attr:`started`."""
+        """Whether this node is writing a snapshot, which began at :attr:`started`."""
         return self._writer.running
 
     @property
     def rests(self) -> bool:
-        """The last one could not be written: the policy waits before it asks again, longer each time."""
+        """Whether automatic snapshots are in exponential backoff after a failed write."""
         return self._core.monotonic() < self._not_before
 
     @property
     def failed(self) -> bool:
-        """The last one could not be written: it is owed, whatever it was asked for."""
+        """Whether the last snapshot failed, in which case it is retried regardless of the thresholds."""
         return self._pause_s > 0
 
     @property
     def error(self) -> OSError | BadValuesError | None:
-        """Why the last one could not be written, where that is known."""
+        """The error of the last failed snapshot, if known."""
         return self._writer.failure
 
     @property
     def failure(self) -> str:
-        """Why it could not be written, in words."""
+        """A description of why the last snapshot failed."""
         if self._core.state_invalid:
             return self._core.apply_paused
         error = self.error
@@ -155,7 +155,7 @@ class Snapshots:
         return error.strerror or str(error) if error is not None else "the process that wrote it ended"
 
     def open_newest(self) -> OpenSnapshot | None:
-        """None without a snapshot, or when its file was removed by hand."""
+        """Open the newest snapshot. Return None if there is none or its file has been deleted."""
         info = self.newest
         if info is None:
             return None
@@ -165,11 +165,13 @@ class Snapshots:
             return None
 
     def read_newest(self) -> Iterator[bytes] | None:
-        """The content of the newest snapshot; None without one."""
+        """Return an iterator over the newest snapshot's content, or None if there is no snapshot."""
         return None if self.newest is None else self._store.read(self.newest)
 
     def request(self) -> None:
-        """Ask the engine to take one at its next tick. It passes what the newest covers already, unless that is gone."""
+        """Request a snapshot at the engine's next tick. The engine skips it if the newest is up to date and still
+        exists.
+        """
         if not self.checking:
             if self._was_removed():
                 self._core.engine.forget_snapshot()
@@ -177,7 +179,7 @@ class Snapshots:
             self._core.engine.forceLogCompaction()
 
     def _was_removed(self) -> bool:
-        """The newest file is not there any more: somebody deleted it, perhaps to have it written anew."""
+        """Return whether the newest snapshot file is missing. An operator may delete it to force a rewrite."""
         if self.newest is None:
             return False
         try:
@@ -185,17 +187,19 @@ class Snapshots:
         except SnapshotError:
             return True
         except OSError:
-            return False  # it cannot be opened now, and may be there
+            return False  # the file cannot be opened now, but may still exist
         return False
 
     def _write_another(self) -> None:
-        """The newest file turned out to be damaged: write one even when nothing was applied since."""
+        """Replace a corrupt snapshot file, even if nothing has been applied since it was written."""
         if not self.rests:
             self._core.engine.forget_snapshot()
             self.request()
 
     def settle(self) -> None:
-        """After the engine's tick: a request that it did not take up had nothing new to write, or the state is invalid."""
+        """After an engine tick, complete a request that the engine skipped: nothing was new, or the state is
+        invalid.
+        """
         if self._requested:
             self._requested = False
             if self.on_written is not None:
@@ -220,7 +224,7 @@ class Snapshots:
         return (SERIALIZER_STATE.SUCCESS if finished else SERIALIZER_STATE.FAILED), compact_to
 
     def serialize(self, data: tuple[None, Entry, Entry, object], compact_to: int) -> None:
-        """The engine wants a snapshot that ends with the entry ``data[1]``."""
+        """Start writing a snapshot that ends with the entry ``data[1]``. Called by the engine."""
         if self._core.state_invalid:
             return
         payload, index, term = data[1]
@@ -234,7 +238,9 @@ class Snapshots:
         self._writer.start(index, term, extra, self._state.dump)
 
     def deserialize(self) -> tuple[None, Entry, Entry, list[object]]:
-        """Load the newest snapshot into the state machine; tell the engine where the log goes on."""
+        """Load the newest snapshot into the state machine, and return the entries from which the engine's log
+        continues.
+        """
         core = self._core
         info = self.newest
         try:
@@ -245,7 +251,7 @@ class Snapshots:
                 self._state.adopt(self._staged)
             elif info != self._loaded:
                 self._state.load(self._store.read(info))
-            self._loaded = None  # what is applied from now on is not in it
+            self._loaded = None  # the state moves past that snapshot from here on
         except Exception as error:
             core.halt(f"snapshot cannot be loaded: {error!r}")
             raise
@@ -262,7 +268,7 @@ class Snapshots:
         return None, last, before, []
 
     def adopt_repair(self, info: Info, staged: Staged) -> None:
-        """Go over to another member's snapshot, which is not behind what was applied here. The log stays as it is."""
+        """Switch to another member's snapshot, which covers everything applied here. The log is unchanged."""
         self._state.adopt(staged)
         self.is_unconfirmed_copy = False
         self.newest, self.previous_index = info, info.meta.index  # no older snapshot is left to fall back on
@@ -286,7 +292,7 @@ class Snapshots:
         return None
 
     def _install(self, peer: str, term: int, info: Info, staged: Staged) -> None:
-        """Go over to the complete snapshot ``info`` of the leader, whose content is ``staged``."""
+        """Switch to the leader's complete snapshot ``info``, whose content has been loaded into ``staged``."""
         core, index = self._core, info.meta.index
         self._staged, self.is_unconfirmed_copy = staged, True
         try:
@@ -301,16 +307,14 @@ class Snapshots:
 
 
 def continues(log: WriteAheadLog, meta: Meta) -> bool:
-    """Whether the log goes on from the snapshot; otherwise it is worth nothing beside it, and
-    the snapshot replaces it.
-    """
+    """Return whether the log continues from the snapshot. If not, the snapshot replaces the whole log."""
     return log.term_at(meta.index) == meta.term and log.term_at(meta.index - 1) is not None
 
 
 def begins_late(log: WriteAheadLog, covered: int) -> str:
-    """Why the log cannot be used beside a snapshot up to entry ``covered`` (0: none); empty if it can.
+    """Describe the gap between a snapshot up to ``covered`` (0: none) and the log, or return "" if there is none.
 
-    Also when an older snapshot is left: loading it would clear entries that this node has acknowledged.
+    A gap is an error even if an older snapshot exists, because loading that would clear acknowledged entries.
     """
     if log.last_index and log.first_index > max(covered - 1, 1):
         return f"the log begins at entry {log.first_index}, and the newest valid snapshot ends at {covered}"

@@ -1,8 +1,8 @@
-"""Whether a node that starts may go on as the member that it was. No I/O of its own.
+"""Startup checks that a node still has all its durable state and may resume as the same member. No direct I/O.
 
-What it promised must still be there. It is not when the log is damaged, gone, or another disk's (the directory's identity
-says which log was begun in it), or when a damaged snapshot held what the log does not. A snapshot without a log
-counts as a loss whatever the identity says: who has one has had a term, and terms are only in the log.
+The checks fail if the log is corrupt, missing or from another disk (the directory's identity records its log), or if a
+corrupt snapshot held entries that the log lacks. A snapshot without a log always counts as data loss: a node with a
+snapshot has had a term, and terms are stored only in the log.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ AnyLog = TypeVar("AnyLog", bound=Log)
 
 
 class UnsoundError(PersistenceError):
-    """Something that was durable is gone. ``offset`` is None when all of ``path`` is meant."""
+    """Durable data has been lost. ``offset`` is None when the whole of ``path`` is affected."""
 
     definite = False
 
@@ -32,11 +32,11 @@ class UnsoundError(PersistenceError):
 
 
 def sound_log(directory: DataDirectory, open_log: Callable[[], AnyLog]) -> AnyLog:
-    """The log, open. Raises UnsoundError when it is damaged or not there; what else ``open_log`` raises leaves as it is.
+    """Open and return the log. Raises UnsoundError if it is corrupt or missing; other errors propagate.
 
-    Who goes on with it calls :meth:`DataDirectory.begin_log` first.
+    The caller must call :meth:`DataDirectory.begin_log` before using the log.
     """
-    if lost := directory.lost_log:  # before one is made, which would pass for the lost one at the next start
+    if lost := directory.lost_log:  # check first: a newly created log would hide the loss at the next start
         raise UnsoundError(directory.log_path, None, lost)
     try:
         return open_log()
@@ -47,17 +47,17 @@ def sound_log(directory: DataDirectory, open_log: Callable[[], AnyLog]) -> AnyLo
 
 
 def never_held_a_term(log: Log, newest: int) -> str:
-    """Why the log is not the one that led to a snapshot up to entry ``newest`` (0: there is none); empty if it may be."""
+    """Return an error text if a snapshot up to ``newest`` (0: none) exists but the log has no term, otherwise ""."""
     if log.hard_state.term or not newest:
         return ""
     return f"there is a snapshot up to entry {newest}, but this log never held a term: it was removed or not mounted"
 
 
 def check_sound(log: Log, covered: int, store: SnapshotStore) -> None:
-    """``covered`` is the last entry in the newest valid snapshot (0: none), which ``store`` has looked for.
+    """Raise UnsoundError unless the log and the snapshot together hold every entry.
 
-    Raises UnsoundError when log and snapshot do not have everything between them; UnknownVersionError when what is
-    missing is in a snapshot of another program.
+    ``covered`` is the last index of the newest valid snapshot in ``store``, or 0. Raises UnknownVersionError if the
+    missing entries are in a snapshot of an unknown format version.
     """
     if store.unknown is not None:
         raise store.unknown

@@ -1,17 +1,16 @@
-"""A disk that does not answer: the stall guard.
+"""The stall guard: transfers leadership away from a node whose disk has stalled.
 
-Theory: a leader here counts nothing that is not durable at itself (:mod:`raftkv.consensus.durability`), so a disk that
-hangs stops the whole group, while heartbeats, which need no disk, keep everybody from electing another leader. So a
-leader whose writes have been waiting for ``timing.stall_s`` hands over to a voter that holds them durably (Raft thesis
-3.10). What is not committed yet goes with it: the successor commits it, and this node answers when it hears of that.
+A leader commits only entries that are durable locally (:mod:`raftkv.consensus.durability`), so a stalled disk blocks
+the whole cluster, while heartbeats, which need no disk, prevent an election. A leader whose writes have waited for
+``timing.stall_s`` therefore transfers leadership to a voter that holds them durably (Raft thesis 3.10). The successor
+commits the pending entries, and this node replies to its clients when it learns of the commit.
 
-Nothing of this may wait for the disk in turn. A new term and a vote are synced on the spot, by the thread that does
-everything else. So while its disk is stalled, a node drops every message that would make it write either of them, as if
-it had been lost, and does not campaign. That is always safe, and the node stays alive: it answers, soon knows no
-leader, and takes its place again with the next heartbeat after the disk has come back.
+The transfer itself must not block on the disk. Terms and votes are synced directly on the event loop, so a stalled node
+drops every message that would change either, and does not campaign. Dropping messages is always safe. The node stays
+responsive, soon reports that it has no leader, and rejoins with the first heartbeat after the disk recovers.
 
-Caveats. A node that has nothing to write does not notice that its disk hangs. One that is asked for a vote (or handed
-leadership, or brought into a new term) in the first ``stall_s`` blocks until the disk answers.
+Caveats. A node with nothing to write does not notice a stall. A node that must vote, take over or adopt a new term
+during the first ``stall_s`` blocks until the disk responds.
 """
 
 from __future__ import annotations
@@ -27,15 +26,15 @@ if TYPE_CHECKING:
     from raftkv.errors import RaftKVError
 
 LOOK_S_MAX: Final = 0.2
-"""Most time between two looks that counts as waiting for the disk: this process may have stood still itself."""
+"""The most time between two checks that counts as waiting for the disk, in case this process was itself paused."""
 REST_S: Final = 5.0
-"""Pause after an election and after an attempt to hand over: two slow disks must not toss leadership to and fro."""
+"""The cooldown after an election or a transfer attempt, so that leadership does not bounce between two slow disks."""
 NEED_THE_DISK: Final = frozenset({RequestVote, Vote, PreVote, PreVoteGranted, TimeoutNow, SnapshotChunk})
-"""Messages that lead to a synchronous write, or to a leadership that this node had better not take."""
+"""Messages that cause a synchronous write, or could make this node the leader."""
 
 
 class StallGuard:
-    """Watches the log of this node; hands leadership over, and drops messages whose handling would block on it."""
+    """Detects a stalled log, transfers leadership, and drops messages whose handling would block on the disk."""
 
     def __init__(self, core: Core, replication: Replication, transfer: Transfer) -> None:
         self._core = core
@@ -43,7 +42,7 @@ class StallGuard:
         self._transfer = transfer
         self.stalled = False
         self.waits_s = 0.0
-        """How long what was written last has been waiting to be durable, as far as was seen."""
+        """How long the tracked write has been observed waiting to become durable."""
         self._waits_for = 0
         self._holds = 0
         self._looked = core.monotonic()
@@ -51,7 +50,7 @@ class StallGuard:
         self._not_before = 0.0
 
     def look(self) -> None:
-        """Time has passed, or the log got further."""
+        """Update the stall timer, after a tick or a log sync."""
         core, log = self._core, self._core.log
         now = core.monotonic()
         passed, self._looked = min(now - self._looked, LOOK_S_MAX), now
@@ -64,7 +63,7 @@ class StallGuard:
         self.stalled = 0.0 < core.timing.stall_s <= self.waits_s
 
     def tick(self) -> None:
-        """Hand over, if this node leads, may, and somebody else holds what it cannot write."""
+        """On a stalled leader, transfer leadership to a voter that holds the stalled entries, unless in cooldown."""
         core = self._core
         now, leads = core.monotonic(), core.is_leader
         if leads and not self._led:
@@ -82,7 +81,7 @@ class StallGuard:
         self._transfer.start(successor, _forget, committed=False)
 
     def refuses(self, message: Any) -> bool:
-        """Whether ``message``, which arrived on a stalled disk, has to count as lost."""
+        """Return whether ``message`` must be dropped while the disk is stalled."""
         return type(message) in NEED_THE_DISK or getattr(message, "term", 0) > self._core.term
 
 

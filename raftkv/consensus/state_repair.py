@@ -1,15 +1,15 @@
-"""Replaces the state of a replica that cannot be trusted with a snapshot of another member.
+"""Replaces a replica's untrusted state with a snapshot from another member.
 
-Only the state machine is wrong: the log, the term and the vote are not, and stay. The replica pauses apply, goes on
-replicating and voting, and asks one source after another for a snapshot. The file travels through the ordinary sender
-and receiver. A source need not lead, and the replica may.
+Only the state machine is replaced; the log, the term and the vote are kept. The replica pauses apply, keeps replicating
+and voting, and requests a snapshot from each source in turn. The file goes through the ordinary sender and receiver.
+The source need not be the leader, and the replica under repair may be.
 
-The snapshot must cover all that this replica has applied, so the applied index never goes back: no reader sees time
-run backwards and no entry has its side effects (messages, replies to blocked clients) twice. It is installed only once
-this replica knows its last entry to be committed, so the local log continues from it and is never cut.
+The snapshot must cover everything this replica has applied, so the applied index never decreases: reads stay monotonic,
+and no entry repeats its side effects (pub/sub messages, replies to blocked clients). The snapshot is installed only
+once its last entry is known to be committed here, so the local log continues from it and is never truncated.
 
-A crash before the file is in place leaves the replica as it was, and whatever asked for the repair finds the fault
-again. A crash after that leaves it repaired (:meth:`persistence.snapshots.SnapshotStore.replace`).
+After a crash before the file is in place, the replica is unchanged and the fault is detected again. After a later crash
+the replica is repaired (:meth:`persistence.snapshots.SnapshotStore.replace`).
 """
 
 from __future__ import annotations
@@ -25,11 +25,13 @@ from raftkv.consensus.snapshot_sender import Info
 from raftkv.consensus.snapshots import Snapshots
 
 REQUEST_INTERVAL_S: Final = 0.05
-"""The request is repeated this often, so a source keeps no state for it and each reply shows that the source lives."""
+"""The request is repeated at this interval, so a source keeps no state for it and each reply proves that it
+is alive.
+"""
 SILENCE_S: Final = 2.0
-"""A source that has not replied for this long is given up."""
+"""A source that has not replied for this long is skipped."""
 PREPARATION_S: Final = 120.0
-"""A source that accepts but sends nothing for this long is given up: its disk may hang."""
+"""A source that accepts but sends nothing for this long is skipped, because its disk may be stalled."""
 
 
 class StateRepair:
@@ -39,7 +41,7 @@ class StateRepair:
         self._core = core
         self._snapshots = snapshots
         self._sources: deque[str] = deque()
-        """The first one is being asked."""
+        """The candidate sources. Requests go to the first."""
         self._index = 0
         self._request_due = self._last_reply = self._last_receiving = 0.0
         self.on_repaired: list[Callable[[str, int], None]] = []
@@ -55,7 +57,7 @@ class StateRepair:
         """Pause apply until the state is replaced by a snapshot that covers ``index``, from one of ``sources``.
 
         The sources must understand :class:`RepairRequest`; they are tried in turn until one succeeds. A call during a
-        repair replaces the sources and may raise the index; a transfer that still qualifies goes on.
+        repair replaces the sources and may raise the index; a transfer that still qualifies continues.
         """
         core = self._core
         others = deque(one for one in sources if one != core.node_id)
@@ -74,7 +76,7 @@ class StateRepair:
         core.apply_paused, core.state_invalid = reason, True
 
     def cancel(self) -> None:
-        """Ask for a snapshot no longer. Apply stays paused: the caller restores the state in another way."""
+        """Stop requesting a snapshot. Apply stays paused, and the caller restores the state in another way."""
         self._sources.clear()
         self._snapshots.receiver.repair, self._snapshots.sender.withholds = None, False
 
@@ -84,7 +86,7 @@ class StateRepair:
         return max(self._index, self._core.applied, 2)
 
     def tick(self) -> None:
-        """Repeat the request, and give up a source that does not deliver."""
+        """Repeat the request, and move on from a source that does not deliver."""
         if not self.active:
             return
         core, receiver = self._core, self._snapshots.receiver
@@ -103,7 +105,7 @@ class StateRepair:
                 self.try_next_source()
 
     def on_reply(self, peer: str, message: RepairReply) -> None:
-        """The answer to a request."""
+        """Handle the current source's reply, moving on to the next source if it refused."""
         if not self.active or peer != self._sources[0]:
             return
         if message.accepted:
@@ -112,7 +114,7 @@ class StateRepair:
             self.try_next_source()
 
     def try_next_source(self) -> None:
-        """The current source is of no use now. It gets another turn after all the others."""
+        """Move the current source to the end of the queue."""
         self._sources.rotate(-1)
         self._restart_timers()
 

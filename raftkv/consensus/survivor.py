@@ -1,12 +1,11 @@
-"""Loss of quorum: what a stopped node holds, and how it becomes a group of one that goes on with it. No I/O of its own.
+"""Recovery from quorum loss: inspects a stopped node and turns it into a single-member cluster. No direct I/O.
 
-Theory: Raft has no answer here. A committed entry is on a majority; when a majority is gone for good, no rule finds out
-whether the nodes that are left hold it. What they can do is give up the old group: one survivor, best the one whose log
-would win an election among them (Raft 5.4.1: highest last term, then highest last index), starts a new group with all
-it has, entries that were never committed included. This is what etcd's ``--force-new-cluster`` does, too.
+If a majority is permanently lost, Raft cannot determine whether the survivors hold every committed entry. Instead one
+survivor starts a new cluster with its whole log, including uncommitted entries, like etcd's ``--force-new-cluster``.
+The best choice is the most up-to-date log (Raft 5.4.1: highest last term, then highest last index).
 
-The new group is made in the log: an entry of a new term with a configuration in which only this node votes. From
-there on all rules of consensus hold again.
+The new cluster starts with a log entry in a new term whose configuration has this node as the only voter. The normal
+consensus rules apply from that entry onwards.
 """
 
 from __future__ import annotations
@@ -23,19 +22,19 @@ from raftkv.errors import InvariantError
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """What a stopped node holds of its group."""
+    """The log position and configuration found on a stopped node."""
 
     last_index: int
-    """Of log and snapshot together, as a start of the node would see them; 0: nothing."""
+    """The last index across the log and the snapshot, as the node would see it at startup; 0 if both are empty."""
     last_term: int
     configuration: Configuration
-    """The newest, committed or not; without members when neither log nor snapshot has one."""
+    """The latest configuration, committed or not. It has no members if neither the log nor the snapshot has one."""
     before: Configuration
-    """The one before it, or the same."""
+    """The previous configuration, or the latest if there is no earlier one."""
 
 
 def examine(log: WriteAheadLog, snapshot: Meta | None) -> Holding:
-    """Raises InvariantError when the two do not belong together, or an entry is damaged."""
+    """Summarize a log and its snapshot. Raises InvariantError if they do not match or an entry is corrupt."""
     late = begins_late(log, snapshot.index if snapshot else 0)
     if late:
         raise InvariantError(late)
@@ -49,14 +48,14 @@ def examine(log: WriteAheadLog, snapshot: Meta | None) -> Holding:
 
 
 def go_alone(log: WriteAheadLog, snapshot: Meta | None, node_id: str, disk: str) -> int:
-    """Make ``node_id``, which calls its directory ``disk``, the only member. The entry is durable on return; its index.
+    """Make ``node_id``, with disk id ``disk``, the only member. Return the index of the durable configuration entry.
 
-    May be repeated after a crash, whatever part of it had become durable. Raises what :func:`examine` does.
+    Safe to repeat after a crash at any point. Raises the same errors as :func:`examine`.
     """
     holding = examine(log, snapshot)
     term = max(log.hard_state.term, holding.last_term) + 1
     if snapshot is not None and not continues(log, snapshot):
-        # As the engine does when it starts; it needs the entry before the snapshot's last one as well.
+        # Reset the log as the engine does at startup. The engine also needs the entry before the snapshot's last.
         log.clear()
         log.append(snapshot.index - 1, snapshot.term, NO_OP)
         log.append(snapshot.index, snapshot.term, unwrap(snapshot.extra)[1])

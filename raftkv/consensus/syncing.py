@@ -1,8 +1,8 @@
-"""Who waits until this node's log is synced, whatever its fsync setting: WAITAOF, SYNC and COMPACT.
+"""Waits for a real fsync of this node's log, regardless of the fsync setting. Used by WAITAOF, SYNC and COMPACT.
 
-With ``fsync = everysec`` or ``no`` a record counts as durable before a power cut could not take it any more. A wait
-here asks for a sync of its own. It is counted in the log's sequence numbers: the entry was in the log when the wait
-began and is committed, so nothing replaces it, and once everything written so far is synced, it is.
+With ``fsync = everysec`` or ``no``, a record counts as durable before it is safe from power loss, so each wait requests
+its own fsync. Waits are tracked by log sequence number: the entry is committed and already in the log, so it is on disk
+once everything written so far has been synced.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from raftkv.consensus.reads import ReadIndex
 from raftkv.errors import RaftKVError
 
 WAITING_MAX: Final = 10_000
-"""Waits for a sync at once; one more is refused as busy."""
+"""The limit on concurrent waits for a sync. Further waits are refused as busy."""
 
 Synced = Callable[[RaftKVError | None], None]
 
 
 class Syncing:
-    """Waits of one node, oldest first."""
+    """The queue of requests waiting for an fsync, oldest first."""
 
     def __init__(self, core: Core, reads: ReadIndex) -> None:
         self._core = core
@@ -31,9 +31,9 @@ class Syncing:
         self._waiting: deque[tuple[int, Synced]] = deque()
 
     def wait(self, index: int, done: Synced) -> None:
-        """Call ``done`` when the committed entry ``index`` is applied here, and synced with all before it.
+        """Call ``done`` once the committed entry ``index`` is applied locally and the log up to it is synced.
 
-        Errors: those of :meth:`ReadIndex.await_applied`; busy; stopped, when the log fails meanwhile.
+        Fails with the errors of :meth:`ReadIndex.await_applied`, as busy, or as stopped if the log fails meanwhile.
         """
         self._reads.await_applied(index, lambda error: done(error) if error is not None else self._sync(done))
 
@@ -51,9 +51,9 @@ class Syncing:
             log.request_fsync()
 
     def on_durable(self) -> None:
-        """The log got further."""
+        """Complete the waits that the latest sync covers."""
         waiting = self._waiting
-        if not waiting:  # asked after every round
+        if not waiting:  # fast path: called after every sync
             return
         synced = self._core.log.synced_sequence
         while waiting and waiting[0][0] <= synced:
@@ -61,11 +61,11 @@ class Syncing:
 
     @property
     def awaits_disk(self) -> bool:
-        """Whether somebody waits for a sync."""
+        """Whether any request is waiting for a sync."""
         return bool(self._waiting)
 
     def tick(self) -> None:
-        """A log that has failed syncs nothing any more."""
+        """Fail all waits if the log has failed or the node has halted."""
         if self._waiting and (self._core.log.failed is not None or self._core.halted):
             waiting, self._waiting = self._waiting, deque()
             for _, done in waiting:

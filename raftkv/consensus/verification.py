@@ -1,15 +1,14 @@
-"""Compares the states of the replicas, and has the minority repaired.
+"""Compares state digests across replicas and repairs the replicas in the minority.
 
-The leader opens a round by naming the last entry of its log. Each member, when it has applied exactly that entry,
-computes a digest of its whole state beside the event loop and sends it to all the others. Each member then counts for
-itself: a digest that a majority of the voters has is right, also against the leader, and a member with another one
-repairs itself from that majority (:mod:`raftkv.consensus.state_repair`). Nothing is written to the log, so an idle
-cluster is compared like a busy one, and a replay has nothing to repeat.
+The leader opens a round by announcing its last log index. When a member has applied exactly that entry, it computes a
+digest of its whole state off the event loop and broadcasts it. Each member then tallies the digests itself. A digest
+shared by a majority of the voters is correct, even against the leader, and a member with a different digest repairs
+itself from that majority (:mod:`raftkv.consensus.state_repair`). Rounds write nothing to the log, so they work on an
+idle cluster and are not repeated on replay.
 
-Without a majority no replica is known to be wrong, so none is overwritten and none stops: the disagreement is reported,
-and rounds are repeated until a missing voter decides it or an operator does. A majority that rests on copies is no
-majority either: a follower that has just loaded a diverged leader's snapshot must not help it outvote the last good
-replica.
+Without a majority no replica is known to be wrong, so none is overwritten or stopped. The disagreement is reported, and
+rounds repeat until a missing voter or an operator resolves it. Copies do not make a majority: a follower that has just
+loaded a diverged leader's snapshot must not help outvote the last good replica.
 
 Any message may be lost. That leaves a round undecided at some members, and the leader opens another.
 """
@@ -27,12 +26,12 @@ from raftkv.consensus.snapshots import Snapshots
 from raftkv.consensus.state_repair import StateRepair
 
 PERIOD_S: Final = 480.0
-"""Rounds begin at least this often, which leaves two minutes of ten for a round to finish."""
+"""The maximum interval between rounds, which leaves two minutes out of every ten for a round to finish."""
 RETRY_S: Final = 10.0
-"""Least time to the first round after a start, and to the next one after a round without full agreement."""
+"""The minimum delay before the first round after startup, and after a round without full agreement."""
 REST_MIN_S: Final = 1.0
 REST_FAILED_S: Final = 120.0
-"""Least time to the next round after the leader's own digest failed: its cost is unknown, and memory may be short."""
+"""The minimum delay after the leader's own digest failed, because its cost is unknown and memory may be short."""
 CPU_SHARE: Final = 0.005
 """Rounds earlier than PERIOD_S are spaced so that they take at most this share of a core."""
 ROUNDS_KEPT: Final = 8
@@ -49,14 +48,14 @@ class Digester(Protocol):
         ...
 
     def poll(self) -> int | None:
-        """The digest, once. None while it is being computed, and if that failed."""
+        """Return the digest once. Return None while it is being computed, or if the computation failed."""
         ...
 
     @property
     def running(self) -> bool: ...
     @property
     def cpu_s(self) -> float:
-        """Processor time that the last one took."""
+        """The CPU time of the last digest."""
         ...
 
 
@@ -64,14 +63,14 @@ class Digester(Protocol):
 class _Round:
     index: int
     digests: dict[str, int] = field(default_factory=dict)
-    """By member."""
+    """The digests by node id."""
     copies: set[str] = field(default_factory=set)
     """Members whose state is an unconfirmed copy of a leader's."""
     outcome: Outcome | None = None
 
 
 class DigestVerifier:
-    """One member's part in the comparisons. It does nothing until :meth:`enable` is called."""
+    """Runs digest comparison rounds on one member. Inactive until :meth:`enable` is called."""
 
     def __init__(self, core: Core, snapshots: Snapshots, repair: StateRepair) -> None:
         self._core = core
@@ -81,20 +80,20 @@ class DigestVerifier:
         self._takes_part: Callable[[str], bool] = lambda _peer: False
         self._interval = 0
         self._rounds: dict[tuple[int, int], _Round] = {}
-        """By the leader's term and its count of rounds."""
+        """Recent rounds by (leader's term, round number)."""
         self._opened = 0
         self._own: tuple[int, int] | None = None
-        """The round that the digester works for."""
+        """The round for which the digester is running."""
         self._is_owed = False
-        """The last digest that was begun has not been delivered."""
+        """Whether the last digest was started but has not produced a result."""
         self._due: tuple[int, int] | None = None
         self.due_index = 0
         """:meth:`take_digest` must be called right after this entry is applied; 0: none."""
         self._last_began = self.verified_at = core.monotonic()
-        """When this replica last agreed with a majority; its start until then."""
+        """When this replica last agreed with a majority; initially its start time."""
         self._repairing = False
         self.unresolved = ""
-        """Which voters disagree without a majority; empty when none do."""
+        """A description of a disagreement without a majority; empty if there is none."""
         self.on_outcome: Callable[[Outcome, int, Mapping[str, int]], None] = lambda _outcome, _index, _digests: None
         """Called with the index and the digests by member when a round is decided, and when a late digest changes that."""
         repair.on_repaired.append(self._on_repaired)
@@ -102,7 +101,7 @@ class DigestVerifier:
     def enable(self, digester: Digester, interval: int, takes_part: Callable[[str], bool]) -> None:
         """Compare every ``interval`` entries, as far as CPU_SHARE allows.
 
-        ``takes_part`` says whether a member is connected and understands these messages and state repair.
+        ``takes_part`` returns whether a member is connected and understands these messages and state repair.
         """
         self._digester, self._interval, self._takes_part = digester, interval, takes_part
 
@@ -142,7 +141,7 @@ class DigestVerifier:
         return elapsed >= RETRY_S and (len(found) > 1 or None in found)
 
     def open_round(self) -> None:
-        """On the leader: compare the states now."""
+        """On the leader, start a comparison round now."""
         core = self._core
         self._opened += 1
         # No member can have applied more than the leader's log holds, and the request travels ahead of what follows.
@@ -153,7 +152,7 @@ class DigestVerifier:
 
     # ------------------------------------------------------------ taking part
     def on_request(self, _peer: str, message: DigestRequest) -> None:
-        """A round was opened: take a digest at its entry."""
+        """Join a new round and schedule a digest at its index."""
         core, name = self._core, (message.term, message.round)
         if self._digester is None or (self._due is not None and name <= self._due):
             return
@@ -166,14 +165,14 @@ class DigestVerifier:
             self.take_digest()
 
     def take_digest(self) -> None:
-        """The state machine stands at :attr:`due_index`."""
+        """Start the digest. The state machine must have applied exactly :attr:`due_index`."""
         self.due_index = 0
         if self._digester is not None and not self._digester.running and not self._core.apply_paused:
             self._own, self._is_owed = self._due, True
             self._digester.start()
 
     def on_report(self, peer: str, message: DigestReport) -> None:
-        """The digest of a member, which may arrive before the request does."""
+        """Record a member's digest, which may arrive before the request."""
         one = self._round((message.term, message.round), message.index)
         one.digests[peer] = message.digest
         if message.copied:
@@ -213,7 +212,8 @@ class DigestVerifier:
                 self.verified_at = core.monotonic()
             self._conclude(one, "agreed" if len(set(one.digests.values())) == 1 else "other_diverged")
             return
-        # A repair of ours follows later rounds, since its sources may have left. Another reason to pause has precedence.
+        # Later rounds update the sources of a running repair, since members may leave. Other pause reasons take
+        # precedence.
         if self._repairing or (own is not None and not core.apply_paused):
             self._repairing = True
             sources = sorted(member for member, digest in one.digests.items() if digest == right)
@@ -229,11 +229,11 @@ class DigestVerifier:
             self.on_outcome(outcome, one.index, one.digests)
 
     def _on_repaired(self, _source: str, _index: int) -> None:
-        """Digests of the state that was replaced say nothing about this one."""
+        """Discard all rounds, because their digests describe the replaced state."""
         self._repairing, self._own = False, None
         self._rounds.clear()
 
 
 def describe(digests: Mapping[str, int]) -> str:
-    """``n1=00ab... n2=...``, by member."""
+    """Format the digests as ``n1=00ab... n2=...``, sorted by member."""
     return " ".join(f"{member}={digest:016x}" for member, digest in sorted(digests.items()))

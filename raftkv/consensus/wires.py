@@ -1,4 +1,4 @@
-"""What links run on: plain TCP, or TLS in which each side shows a certificate with its node id."""
+"""Opens and accepts peer connections, over plain TCP or over mutual TLS with node ids in the certificates."""
 
 from __future__ import annotations
 
@@ -13,27 +13,31 @@ from raftkv.tls.port import TlsPort
 from raftkv.tls.transport import TlsTransport, open_connection
 
 HANDSHAKES_MAX: Final = 32
-"""Under way at once; a member that is turned away dials again."""
+"""The limit on concurrent TLS handshakes. A member that is turned away dials again."""
 
 
 class Wires:
-    """Plain TCP."""
+    """Opens and accepts plain TCP connections."""
 
     def accept(self, make: Callable[[], asyncio.Protocol], _refusal: bytes, /) -> asyncio.Protocol:
-        """The protocol of a connection that arrives. The bytes are for one that lacks the TLS that is required."""
+        """Return the protocol for an incoming connection. The bytes are the reply to a peer that lacks required TLS."""
         return make()
 
     async def dial(self, host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Raises OSError."""
+        """Open a connection. Raises OSError."""
         return await asyncio.open_connection(host, port)
 
     def doubt(self, _writer: asyncio.StreamWriter, _peer: str, /) -> str:
-        """Why the other end cannot be this peer; empty if it can."""
+        """Return why the connection's certificate does not identify this peer, or an empty string if it is
+        acceptable.
+        """
         return ""
 
 
 class TlsWires(Wires):
-    """Where TLS is not required, members that do not speak it are spoken to without. A bad certificate never is."""
+    """Opens and accepts TLS connections. Unless TLS is required, falls back to plain TCP, but never for a bad
+    certificate.
+    """
 
     def __init__(self, port: TlsPort, dialling: Callable[[], ssl.SSLContext], domain: str) -> None:
         self._port = port
