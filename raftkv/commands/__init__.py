@@ -1,6 +1,7 @@
-"""One declaration per command and its function. Pure: works on :mod:`raftkv.store` only.
+"""Declarations and handlers of the data commands. The handlers do no I/O and operate only on :mod:`raftkv.store`.
 
-Importing this package fills :data:`raftkv.commands.registry.TABLE` with the data commands; the server adds its own.
+Importing this package registers the data commands in :data:`raftkv.commands.registry.TABLE`. The server registers its
+own commands separately.
 """
 
 from raftkv.commands import (

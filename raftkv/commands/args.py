@@ -1,4 +1,4 @@
-"""Parsing of arguments with Redis' limits and Redis' error texts."""
+"""Argument parsing, with the same limits and error messages as Redis."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftkv.errors import CommandError
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
 STRING_BYTES_MAX: Final = 512 * 1024 * 1024
-"""The longest string value, as Redis' ``proto-max-bulk-len`` by default."""
+"""The maximum length of a string value, equal to the default ``proto-max-bulk-len`` of Redis."""
 
 NOT_AN_INTEGER: Final = "value is not an integer or out of range"
 NOT_A_FLOAT: Final = "value is not a valid float"
@@ -27,19 +27,18 @@ _SHOWN_BYTES_MAX: Final = 128
 
 
 def shown(word: bytes) -> str:
-    """A client's word in an error text, as C's ``%.128s`` shows it: 128 bytes at most, up to the first NUL."""
+    """Format an argument for an error message like C's ``%.128s``: at most 128 bytes, up to the first NUL."""
     return word[:_SHOWN_BYTES_MAX].partition(b"\0")[0].decode("utf-8", "replace")
 
 
 def syntax_error() -> CommandError:
-    """``ERR syntax error``."""
     return CommandError("syntax error")
 
 
 def parse_int(raw: bytes, message: str = NOT_AN_INTEGER, *, low: int = INT64_MIN, high: int = INT64_MAX) -> int:
-    """A signed 64-bit decimal without sign ``+``, spaces or leading zeros, as Redis' string2ll.
+    """Parse a signed 64-bit decimal like Redis' ``string2ll``, which rejects ``+``, spaces and leading zeros.
 
-    Raises CommandError(message) when it is not one or outside ``low..high``.
+    Raises CommandError(message) if the text is malformed or the value is outside ``low..high``.
     """
     if _INTEGER.match(raw) is None:
         raise CommandError(message)
@@ -50,14 +49,16 @@ def parse_int(raw: bytes, message: str = NOT_AN_INTEGER, *, low: int = INT64_MIN
 
 
 def is_canonical_int(raw: bytes) -> bool:
-    """Whether ``raw`` is what a 64-bit signed integer prints as (Redis then stores an integer)."""
+    """Return whether ``raw`` is the canonical form of a signed 64-bit integer, which Redis would store as an
+    integer.
+    """
     return _INTEGER.match(raw) is not None and INT64_MIN <= int(raw) <= INT64_MAX
 
 
 def parse_float(raw: bytes, message: str = NOT_A_FLOAT) -> float:
-    """A C double: decimal, hexadecimal or ``inf``, with sign; never NaN, no spaces.
+    """Parse a C double: decimal, hexadecimal or ``inf``, optionally signed. NaN and spaces are rejected.
 
-    Raises CommandError(message), also when the number overflows to infinity or underflows to zero (C's ERANGE).
+    Raises CommandError(message) for invalid text, and also on overflow to infinity or underflow to zero (C's ERANGE).
     """
     found = _FLOAT.match(raw)
     if found is None:
@@ -72,7 +73,7 @@ def parse_float(raw: bytes, message: str = NOT_A_FLOAT) -> float:
 
 
 def _parse_special_float(raw: bytes, message: str) -> float:
-    """Infinity, or a hexadecimal float."""
+    """Parse an infinity or a hexadecimal float."""
     if b"x" not in raw and b"X" not in raw:
         return float(raw)
     found = _HEX_FLOAT.match(raw)
@@ -88,7 +89,7 @@ def _parse_special_float(raw: bytes, message: str) -> float:
 
 
 def format_float(value: float) -> bytes:
-    """As Redis 7.0 prints a double: 17 significant digits, trailing zeros cut (``%.17g``), integers plain."""
+    """Format a double like Redis 7.0: ``%.17g``, with integers printed without a fraction or exponent."""
     if math.isinf(value):
         return b"inf" if value > 0 else b"-inf"
     if value == int(value) and abs(value) < 1e17:
@@ -100,14 +101,14 @@ _SECONDS_MAX: Final = INT64_MAX // 1000
 
 
 def invalid_expire(name: str) -> CommandError:
-    """A time of expiry that is not positive, or that does not fit 64 bits in milliseconds."""
+    """Return the error for an expiry time that is not positive or overflows 64 bits in milliseconds."""
     return CommandError(f"invalid expire time in '{name}' command")
 
 
 def parse_expiry(raw: bytes, word: bytes, now_ms: int, name: str) -> int:
-    """Turn the value of EX, PX, EXAT or PXAT (``word``) into ms since the epoch; must be positive.
+    """Convert the value of an EX, PX, EXAT or PXAT ``option`` to milliseconds since the epoch.
 
-    ``name`` is the command's, in lower case, for the error text. Raises CommandError.
+    ``name`` is the lower-case command name for the error message. Raises CommandError unless the value is positive.
     """
     value = parse_int(raw)
     seconds = word[:1] == b"E"

@@ -1,4 +1,4 @@
-"""BITFIELD: a string as integers of any width at any place.
+"""BITFIELD: access a string as integers of arbitrary width at arbitrary bit offsets.
 
 https://redis.io/docs/latest/commands/bitfield/
 """
@@ -15,13 +15,13 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 
 _WORDS: Final = {b"GET": 2, b"SET": 3, b"INCRBY": 3, b"OVERFLOW": 1}
-"""What follows each sub-command."""
+"""The number of arguments that each subcommand takes."""
 _WINDOW_BYTES: Final = 9
-"""A field of 64 bits touches so many."""
+"""The most bytes that an unaligned 64-bit field can span."""
 
 
 class _Field(NamedTuple):
-    """Of ``width`` bits, from bit ``offset`` on."""
+    """An integer field of ``width`` bits that starts at bit ``offset``."""
 
     signed: bool
     width: int
@@ -29,11 +29,11 @@ class _Field(NamedTuple):
 
     @property
     def limits(self) -> tuple[int, int]:
-        """The least and the greatest number in it."""
+        """The minimum and maximum values that the field can hold."""
         return (-(1 << self.width - 1), (1 << self.width - 1) - 1) if self.signed else (0, (1 << self.width) - 1)
 
     def wrapped(self, number: int) -> int:
-        """What stays of a number when only its low bits fit."""
+        """Truncate a number to the width of the field (two's complement wraparound)."""
         low, _ = self.limits
         return (number - low & (1 << self.width) - 1) + low
 
@@ -56,7 +56,7 @@ _OVERFLOWS: Final[dict[bytes, Overflow]] = {b"WRAP": _wrap, b"SAT": _saturate, b
 
 
 class _Step(NamedTuple):
-    """A sub-command."""
+    """A parsed BITFIELD subcommand."""
 
     word: bytes
     """GET, SET or INCRBY."""
@@ -96,15 +96,17 @@ def _parse_steps(words: list[bytes]) -> list[_Step]:
 
 
 class _Bits:
-    """A string that steps read and write; it is changed once, at the end."""
+    """A view of a string that buffers writes, so that the stored value is updated only once, at the end."""
 
     def __init__(self, value: bytes) -> None:
         self._value = value
         self.written: dict[int, int] = {}
-        """Byte by place."""
+        """The buffered bytes, by byte offset."""
 
     def _window(self, field: _Field) -> tuple[int, int, int]:
-        """The bytes around a field as a number, where they begin, and how many bits stand behind the field."""
+        """Return the bytes that cover a field as an integer, their byte offset, and the number of bits after
+        the field.
+        """
         start = field.offset >> 3
         window = bytearray(self._value[start : start + _WINDOW_BYTES].ljust(_WINDOW_BYTES, b"\0"))
         if self.written:
@@ -113,12 +115,11 @@ class _Bits:
         return int.from_bytes(window, "big"), start, 8 * _WINDOW_BYTES - (field.offset & 7) - field.width
 
     def read(self, field: _Field) -> int:
-        """The number in a field."""
         window, _, behind = self._window(field)
         return field.wrapped(window >> behind)
 
     def write(self, field: _Field, number: int) -> None:
-        """Put a number that fits into a field."""
+        """Write a number to a field. The number must be within the field's limits."""
         window, start, behind = self._window(field)
         mask = (1 << field.width) - 1
         made = (window & ~(mask << behind) | (number & mask) << behind).to_bytes(_WINDOW_BYTES, "big")
@@ -127,8 +128,10 @@ class _Bits:
 
 
 def _as_c_sees_it(field: _Field, number: int) -> int:
-    """A number that is to be SET. Where 64 bits are not enough for its distance to the greatest number of the field, it
-    counts as too great, so that SAT does not store the least.
+    """Adjust a SET value to reproduce the 64-bit arithmetic of Redis' overflow check.
+
+    A value whose distance to the field's maximum does not fit in 64 bits counts as too large, so SAT stores the maximum
+    rather than the minimum.
     """
     if field.width == 64 or number >= (field.limits[1] - INT64_MAX if field.signed else 0):
         return number
@@ -154,7 +157,7 @@ def _run(bits: _Bits, step: _Step) -> Reply:
     syntax="key [GET encoding offset | [OVERFLOW (WRAP | SAT | FAIL)] "
     "(SET encoding offset value | INCRBY encoding offset increment) ...]",
     complexity="O(1) for each sub-command",
-    summary="Read, set and add to integers of up to 64 bits anywhere in a string.",
+    summary="Get, set and increment integer fields of up to 64 bits at arbitrary offsets in a string.",
 )  # fmt: skip
 def bitfield(ctx: Context, argv: Argv) -> Reply:
     key, steps = argv[1], _parse_steps(argv[2:])
@@ -163,7 +166,7 @@ def bitfield(ctx: Context, argv: Argv) -> Reply:
     replies = [_run(bits, step) for step in steps]
     size = max([step.field.offset + step.field.width + 7 >> 3 for step in steps if step.word != b"GET"], default=0)
     parts = [(at, bytes([byte])) for at, byte in bits.written.items()]
-    del value, bits  # who holds it makes the next lines copy it
+    del value, bits  # a live reference would force patch() to copy the string
     if parts or size > length:
         ctx.db.patch(key, size, parts)
     return replies
@@ -172,7 +175,7 @@ def bitfield(ctx: Context, argv: Argv) -> Reply:
 @command(
     "BITFIELD_RO", arity=-2, flags="readonly fast", keys=(1, 1, 1), group="bitmap", since="6.0.0", version=2,
     syntax="key [GET encoding offset [GET encoding offset ...]]", complexity="O(1) for each sub-command",
-    summary="BITFIELD for GET alone.",
+    summary="Read-only variant of BITFIELD that supports only GET.",
 )  # fmt: skip
 def bitfield_ro(ctx: Context, argv: Argv) -> Reply:
     steps = _parse_steps(argv[2:])

@@ -1,7 +1,7 @@
-"""Strings as rows of bits, the highest bit of the first byte first.
+"""Bitmap commands. Bit 0 is the most significant bit of the first byte of a string.
 
-Semantics and texts are those of Redis 7.0: https://redis.io/docs/latest/commands/?group=bitmap
-Nothing here loops over bytes: a bitmap may have half a gigabyte of them.
+Semantics and error messages follow Redis 7.0: https://redis.io/docs/latest/commands/?group=bitmap
+A bitmap can be 512 MB long, so no code here loops over individual bytes.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 
 STEP_BYTES: Final = 1 << 16
-"""What is worked on at once: it fits a processor's cache, and other threads get their turn in between."""
+"""The number of bytes processed at a time. A chunk fits in the CPU cache, and other threads can run between chunks."""
 
 _NOT_AN_OFFSET: Final = "bit offset is not an integer or out of range"
 _NOT_A_BIT: Final = "bit is not an integer or out of range"
 _BLANK: Final = (bytes(STEP_BYTES), b"\xff" * STEP_BYTES)
-"""Where there is nothing to be found: of a one, of a zero."""
+"""Chunks that a search can skip: all zeros when looking for a 1, all ones when looking for a 0."""
 _INVERSE: Final = bytes(range(255, -1, -1))
 
 
 def parse_offset(raw: bytes, width: int = 0) -> int:
-    """The number of a bit; ``#n`` is the n-th field of ``width`` bits, if that is given. Raises CommandError."""
+    """Parse a bit offset. If ``width`` is given, ``#n`` means the n-th field of that width. Raises CommandError."""
     counted = width and raw[:1] == b"#"
     offset = parse_int(raw[1:], _NOT_AN_OFFSET) * width if counted else parse_int(raw, _NOT_AN_OFFSET)
     if not 0 <= offset < 8 * STRING_BYTES_MAX:
@@ -34,10 +34,10 @@ def parse_offset(raw: bytes, width: int = 0) -> int:
     return offset
 
 
-# ------------------------------------------------------------------ one bit
+# ------------------------------------------------------------------ single bits
 @command(
     "SETBIT", arity=4, flags="write denyoom", keys=(1, 1, 1), group="bitmap", since="2.2.0", version=2, syntax="key offset value",
-    summary="Set or clear a bit of a string, which grows as far as needed; what the bit was before.",
+    summary="Set or clear a bit, growing the string if needed. Returns the previous bit.",
 )  # fmt: skip
 def setbit(ctx: Context, argv: Argv) -> Reply:
     key, offset = argv[1], parse_offset(argv[2])
@@ -45,7 +45,7 @@ def setbit(ctx: Context, argv: Argv) -> Reply:
     at, mask = offset >> 3, 0x80 >> (offset & 7)
     value: bytes = ctx.db.typed(key, bytes) or b""
     size, byte = len(value), value[at] if at < len(value) else 0
-    del value  # who holds it makes the next line copy it
+    del value  # a live reference would force patch() to copy the string
     if at >= size or bool(byte & mask) != bit:
         ctx.db.patch(key, at + 1, [(at, bytes([byte | mask if bit else byte & ~mask]))])
     return int(byte & mask != 0)
@@ -53,7 +53,7 @@ def setbit(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "GETBIT", arity=3, flags="readonly fast", keys=(1, 1, 1), group="bitmap", since="2.2.0", version=2, syntax="key offset",
-    summary="A bit of a string; 0 beyond its end.",
+    summary="Get a bit of a string. Returns 0 past the end of the string.",
 )  # fmt: skip
 def getbit(ctx: Context, argv: Argv) -> Reply:
     offset = parse_offset(argv[2])
@@ -69,7 +69,7 @@ def _in_bits(word: bytes) -> bool:
 
 
 def _span(start: int, end: int, size: int, *, bits: bool) -> tuple[int, int]:
-    """First and last bit of a range with both ends in it, of bytes or ``bits``; negative ones count from the end."""
+    """Convert an inclusive byte or bit range to its first and last bit offsets. Negative indexes count from the end."""
     total = 8 * size if bits else size
     first = max(start + total, 0) if start < 0 else start
     last = min(max(end + total, 0) if end < 0 else end, total - 1)
@@ -77,7 +77,7 @@ def _span(start: int, end: int, size: int, *, bits: bool) -> tuple[int, int]:
 
 
 def _ones(value: bytes, first: int, last: int) -> int:
-    """How many bits are set from ``first`` to ``last``, which is in the string."""
+    """Count the set bits from ``first`` to ``last`` inclusive. ``last`` must be within the string."""
     start, stop = first >> 3, (last >> 3) + 1
     outside = (value[start] & ~(0xFF >> (first & 7))).bit_count() + (value[stop - 1] & (0x7F >> (last & 7))).bit_count()
     parts = (value[at : min(at + STEP_BYTES, stop)] for at in range(start, stop, STEP_BYTES))
@@ -87,7 +87,7 @@ def _ones(value: bytes, first: int, last: int) -> int:
 @command(
     "BITCOUNT", arity=-2, flags="readonly", keys=(1, 1, 1), group="bitmap", since="2.6.0", version=2,
     syntax="key [start end [BYTE | BIT]]", complexity="O(N) for N bytes",
-    summary="How many bits of a string are set, in a range of bytes or bits if one is given.",
+    summary="Count the set bits of a string, optionally within a byte or bit range.",
 )  # fmt: skip
 def bitcount(ctx: Context, argv: Argv) -> Reply:
     value: bytes | None = ctx.db.typed(argv[1], bytes)
@@ -106,7 +106,10 @@ def bitcount(ctx: Context, argv: Argv) -> Reply:
 
 
 def _first_equal(value: bytes, bit: int, first: int, last: int) -> int:
-    """The first bit from ``first`` on that is ``bit``; above ``last``, which is in the string, if there is none."""
+    """Return the offset of the first ``bit`` in ``first..last``, or an offset above ``last`` if there is none.
+
+    ``last`` must be within the string.
+    """
     at, stop = first >> 3, (last >> 3) + 1
     flip = 0 if bit else 0xFF
     found = (value[at] ^ flip) & (0xFF >> (first & 7))
@@ -128,7 +131,7 @@ def _first_equal(value: bytes, bit: int, first: int, last: int) -> int:
 @command(
     "BITPOS", arity=-3, flags="readonly", keys=(1, 1, 1), group="bitmap", since="2.8.7", version=2,
     syntax="key bit [start [end [BYTE | BIT]]]", complexity="O(N) for N bytes",
-    summary="Where the first bit is that is set, or clear; -1 if there is none. Without an end, zeros follow the string.",
+    summary="Find the first set or clear bit, or return -1. Without an end, the string counts as padded with zeros.",
 )  # fmt: skip
 def bitpos(ctx: Context, argv: Argv) -> Reply:
     bit = parse_int(argv[2])
@@ -162,7 +165,7 @@ def _steps(value: bytes) -> list[bytes]:
 
 
 def _joined(values: list[bytes], join: Callable[[int, int], int]) -> bytes:
-    """All bit by bit; the shorter ones end in zeros."""
+    """Combine strings with a bitwise operator, padding the shorter strings with zeros."""
     size = max(map(len, values))
     found: list[bytes] = []
     for at in range(0, size, STEP_BYTES):
@@ -176,7 +179,7 @@ def _joined(values: list[bytes], join: Callable[[int, int], int]) -> bytes:
 @command(
     "BITOP", arity=-4, flags="write denyoom", keys=(2, -1, 1), group="bitmap", since="2.6.0", version=2,
     syntax="(AND | OR | XOR | NOT) destkey key [key ...]", complexity="O(N) for N bytes in all strings together",
-    summary="Store what comes of strings bit by bit, in place of what the destination held; its length in bytes.",
+    summary="Store the result of a bitwise operation on strings, overwriting the destination. Returns its length in bytes.",
 )  # fmt: skip
 def bitop(ctx: Context, argv: Argv) -> Reply:
     word, target = argv[1].upper(), argv[2]

@@ -1,8 +1,9 @@
-"""Commands that wait for an element: what they do when there is one, and what brings it back if nobody got it.
+"""Blocking list and sorted set commands, and the commands that restore an element whose reply was never delivered.
 
-Waiting itself is the machine's work (:mod:`raftkv.machine.waiting`); a function here answers nil where it finds nothing.
+The state machine implements the blocking itself (:mod:`raftkv.machine.waiting`). A handler in this module returns nil
+when no element is available.
 
-Source: https://redis.io/docs/latest/commands/blpop/ and its relatives, version 7.0.
+Source: https://redis.io/docs/latest/commands/blpop/ and related commands, version 7.0.
 """
 
 from __future__ import annotations
@@ -22,17 +23,17 @@ from raftkv.protocol.replies import NIL_ARRAY, Reply
 
 
 def parse_timeout(raw: bytes) -> int:
-    """Seconds with a fraction, as milliseconds rounded up; 0: as long as it takes. Raises CommandError."""
+    """Parse a timeout in fractional seconds into milliseconds, rounded up; 0 means forever. Raises CommandError."""
     number = longdouble.parse(raw, "timeout is not a float or out of range")
     if number is not None:
-        # As Redis, which multiplies 80-bit floats: 0.001 s are one millisecond, and not a little more than that.
+        # Multiply in 80-bit floating point like Redis, so that 0.001 s is exactly 1 ms and is not rounded up to 2.
         significand, shift = longdouble.rounded(abs(number.significand) * 1000, 1)
         exponent = number.exponent + shift
         whole, rest = divmod(significand << max(exponent, 0), 1 << max(-exponent, 0))
         millis = -whole if number.significand < 0 else whole + (rest > 0)
         if 0 <= millis <= INT64_MAX:
             return millis
-    raise CommandError("timeout is negative")  # so Redis says of infinity, too
+    raise CommandError("timeout is negative")  # Redis gives this message for infinity too
 
 
 def _last(argv: Argv) -> int:
@@ -48,12 +49,12 @@ def _all_keys(argv: Argv) -> list[bytes]:
 
 
 def _one_key(argv: Argv, key: bytes) -> Argv:
-    """``BLPOP key timeout``."""
+    """Narrow a command to one key, in the form ``BLPOP key timeout``."""
     return [argv[0], key, argv[-1]]
 
 
 def _one_counted_key(argv: Argv, key: bytes) -> Argv:
-    """``BLMPOP timeout 1 key LEFT ...``."""
+    """Narrow a command to one key, in the form ``BLMPOP timeout 1 key LEFT ...``."""
     return [*argv[:2], b"1", key, *argv[3 + int(argv[2]) :]]
 
 
@@ -70,7 +71,7 @@ def _popped_back(push: bytes) -> Callable[[Argv, Any], list[Argv]]:
 
 @command(
     "BLPOP", arity=-3, flags="write noscript blocking", keys=(1, -2, 1), group="list", since="2.0.0", version=2,
-    summary="Take the head of the first of several lists; wait for one, timeout seconds at most, if all are empty.",
+    summary="Pop the head of the first non-empty list, blocking for up to timeout seconds if all are empty.",
     syntax="key [key ...] timeout", complexity="O(N) for N keys",
     blocking=Blocking(_last, "list", _all_keys, _one_key, _popped_back(b"LPUSH")),
 )  # fmt: skip
@@ -80,7 +81,7 @@ def blpop(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "BRPOP", arity=-3, flags="write noscript blocking", keys=(1, -2, 1), group="list", since="2.0.0", version=2,
-    summary="BLPOP for the tail.", syntax="key [key ...] timeout", complexity="O(N) for N keys",
+    summary="Like BLPOP, but pop the tail.", syntax="key [key ...] timeout", complexity="O(N) for N keys",
     blocking=Blocking(_last, "list", _all_keys, _one_key, _popped_back(b"RPUSH")),
 )  # fmt: skip
 def brpop(ctx: Context, argv: Argv) -> Reply:
@@ -95,7 +96,7 @@ def _several_back(argv: Argv, reply: Any) -> list[Argv]:
 @command(
     "BLMPOP", arity=-5, flags="write blocking movablekeys", group="list", since="7.0.0", version=2,
     key_finder=counted_keys_after_timeout,
-    summary="LMPOP that waits, timeout seconds at most, if no key holds a list.",
+    summary="Like LMPOP, but block for up to timeout seconds if all lists are empty.",
     syntax="timeout numkeys key [key ...] <LEFT | RIGHT> [COUNT count]",
     complexity="O(K + M) for K keys and M elements taken",
     blocking=Blocking(_first, "list", counted_keys_after_timeout, _one_counted_key, _several_back),
@@ -108,7 +109,7 @@ def blmpop(ctx: Context, argv: Argv) -> Reply:
 
 
 def _moved_back(source: bytes, target: bytes, item: bytes, *, from_left: bool, to_left: bool) -> list[Argv]:
-    """Unless somebody has taken it from there."""
+    """Return the commands that undo a move. They have no effect if the item has since left the target list."""
     return [[b"LREM", target, b"1" if to_left else b"-1", item], [b"LPUSH" if from_left else b"RPUSH", source, item]]
 
 
@@ -122,7 +123,7 @@ def _same(argv: Argv, _key: bytes) -> Argv:
 
 @command(
     "BLMOVE", arity=6, flags="write denyoom noscript blocking", keys=(1, 2, 1), group="list", since="6.2.0", version=2,
-    summary="LMOVE that waits, timeout seconds at most, if there is no source.",
+    summary="Like LMOVE, but block for up to timeout seconds if the source is empty.",
     syntax="source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout",
     blocking=Blocking(
         _last, "list", _source, _same,
@@ -137,7 +138,7 @@ def blmove(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "BRPOPLPUSH", arity=4, flags="write denyoom noscript blocking", keys=(1, 2, 1), group="list", since="2.2.0", version=2,
-    summary="BLMOVE from the tail (RIGHT) to the head (LEFT).", syntax="source destination timeout",
+    summary="Equivalent to BLMOVE with RIGHT LEFT.", syntax="source destination timeout",
     blocking=Blocking(
         _last, "list", _source, _same,
         lambda argv, item: _moved_back(argv[1], argv[2], item, from_left=False, to_left=True),
@@ -150,7 +151,7 @@ def brpoplpush(ctx: Context, argv: Argv) -> Reply:
 
 # -------------------------------------------------------------------- sorted sets
 def _scored_back(key: bytes, entries: list[Any]) -> list[Argv]:
-    """A member that somebody has added since then keeps its new score."""
+    """Return the command that restores popped members. A member that was added again meanwhile keeps its new score."""
     return [[b"ZADD", key, b"NX", *(word for member, score in entries for word in (format_float(score), member))]]
 
 
@@ -168,7 +169,7 @@ def _pop_scored(ctx: Context, argv: Argv, *, lowest: bool) -> Reply:
 
 @command(
     "BZPOPMIN", arity=-3, flags="write noscript blocking fast", keys=(1, -2, 1), group="sorted-set", since="5.0.0", version=2,
-    summary="Take the member with the lowest score of the first of several sorted sets; wait for one if there is none.",
+    summary="Pop the lowest-scoring member of the first non-empty sorted set, blocking if all are empty.",
     syntax="key [key ...] timeout", complexity="O(K + log N) for K keys and N members", blocking=_SCORED,
 )  # fmt: skip
 def bzpopmin(ctx: Context, argv: Argv) -> Reply:
@@ -177,7 +178,7 @@ def bzpopmin(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "BZPOPMAX", arity=-3, flags="write noscript blocking fast", keys=(1, -2, 1), group="sorted-set", since="5.0.0", version=2,
-    summary="BZPOPMIN for the highest score.",
+    summary="Like BZPOPMIN, but pop the highest-scoring member.",
     syntax="key [key ...] timeout", complexity="O(K + log N) for K keys and N members", blocking=_SCORED,
 )  # fmt: skip
 def bzpopmax(ctx: Context, argv: Argv) -> Reply:
@@ -187,7 +188,7 @@ def bzpopmax(ctx: Context, argv: Argv) -> Reply:
 @command(
     "BZMPOP", arity=-5, flags="write blocking movablekeys", group="sorted-set", since="7.0.0", version=2,
     key_finder=counted_keys_after_timeout,
-    summary="ZMPOP that waits, timeout seconds at most, if no key holds a sorted set.",
+    summary="Like ZMPOP, but block for up to timeout seconds if all sorted sets are empty.",
     syntax="timeout numkeys key [key ...] <MIN | MAX> [COUNT count]",
     complexity="O(K + log N + M) for K keys and M of N members taken",
     blocking=Blocking(_first, "zset", counted_keys_after_timeout, _one_counted_key, lambda _argv, reply: _scored_back(*reply)),

@@ -1,4 +1,4 @@
-"""Counters: strings that hold a number.
+"""Counter commands, which operate on strings that hold a number.
 
 https://redis.io/docs/latest/commands/?group=string
 """
@@ -13,7 +13,7 @@ from raftkv.protocol.replies import Reply
 
 
 def _add(ctx: Context, key: bytes, delta: int) -> int:
-    """Add to the integer at ``key`` (0 if missing); its expiry stays."""
+    """Add ``delta`` to the integer at ``key``, keeping the key's TTL. A missing key counts as 0."""
     db = ctx.db
     old = db.typed(key, bytes)
     total = delta if old is None else parse_int(old) + delta
@@ -26,7 +26,7 @@ def _add(ctx: Context, key: bytes, delta: int) -> int:
 
 @command(
     "INCR", arity=2, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="1.0.0", syntax="key",
-    summary="Add 1 to the integer at a key; a missing one counts as 0.",
+    summary="Increment the integer at a key by 1. A missing key counts as 0.",
 )  # fmt: skip
 def incr(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv[1], 1)
@@ -34,7 +34,7 @@ def incr(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "DECR", arity=2, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="1.0.0", syntax="key",
-    summary="Subtract 1 from the integer at a key; a missing one counts as 0.",
+    summary="Decrement the integer at a key by 1. A missing key counts as 0.",
 )  # fmt: skip
 def decr(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv[1], -1)
@@ -43,7 +43,7 @@ def decr(ctx: Context, argv: Argv) -> Reply:
 @command(
     "INCRBY", arity=3, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="1.0.0",
     syntax="key increment",
-    summary="Add to the integer at a key; a missing one counts as 0.",
+    summary="Increment the integer at a key by an amount. A missing key counts as 0.",
 )  # fmt: skip
 def incrby(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv[1], parse_int(argv[2]))
@@ -52,12 +52,12 @@ def incrby(ctx: Context, argv: Argv) -> Reply:
 @command(
     "DECRBY", arity=3, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="1.0.0",
     syntax="key decrement",
-    summary="Subtract from the integer at a key; a missing one counts as 0.",
+    summary="Decrement the integer at a key by an amount. A missing key counts as 0.",
 )  # fmt: skip
 def decrby(ctx: Context, argv: Argv) -> Reply:
     delta = parse_int(argv[2])
     if delta == INT64_MIN:
-        # Its negation has no 64-bit form; Redis gives this case a text of its own.
+        # The negation overflows 64 bits. Redis has a separate message for this case.
         msg = "decrement would overflow"
         raise CommandError(msg)
     return _add(ctx, argv[1], -delta)
@@ -66,7 +66,7 @@ def decrby(ctx: Context, argv: Argv) -> Reply:
 @command(
     "INCRBYFLOAT", arity=3, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="2.6.0",
     syntax="key increment",
-    summary="Add to the decimal number at a key, with the digits of an 80-bit float.",
+    summary="Increment the number at a key by a floating-point amount, with 80-bit precision.",
 )  # fmt: skip
 def incrbyfloat(ctx: Context, argv: Argv) -> Reply:
     key = argv[1]
@@ -76,20 +76,20 @@ def incrbyfloat(ctx: Context, argv: Argv) -> Reply:
     return text
 
 
-# ------------------------------------------------------------------ as users of Bolt know them
+# ------------------------------------------------------------------ Bolt-compatible CRDT counters
 def _only_eventual(ctx: Context, name: str, instead: str) -> None:
     if not ctx.db.eventual:
         raise CommandError(f"{name} is of eventual databases: select one, or use {instead}")
 
 
 def _summed(name: bytes) -> None:
-    """The command ``name`` once more with a C before it, for databases that sum what all nodes have added."""
+    """Register ``C<name>``, an alias of the counter command ``name`` that works only in eventual databases."""
     usual = TABLE[name]
 
     @command(
         f"C{usual.name}", arity=usual.arity, flags=" ".join(usual.flags), keys=usual.keys, group="eventual",
         since="raftkv 0.1.0", version=2, syntax=usual.syntax,
-        summary=f"{usual.name}, in eventual databases only: what all nodes have added is summed.",
+        summary=f"{usual.name} for eventual databases only. Increments from all nodes are summed.",
     )  # fmt: skip
     def run(ctx: Context, argv: Argv) -> Reply:
         _only_eventual(ctx, f"C{usual.name}", usual.name)
@@ -103,7 +103,7 @@ for _name in (b"INCR", b"DECR", b"INCRBY"):
 
 @command(
     "CGET", arity=2, flags="readonly fast", keys=(1, 1, 1), group="eventual", since="raftkv 0.1.0", version=2, syntax="key",
-    summary="The number at a key of an eventual database; 0 if there is none.",
+    summary="Get the counter at a key of an eventual database. Returns 0 if the key is missing.",
 )  # fmt: skip
 def cget(ctx: Context, argv: Argv) -> Reply:
     _only_eventual(ctx, "CGET", "GET")

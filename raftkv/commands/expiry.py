@@ -1,4 +1,5 @@
-"""Expiry of keys. Relative times are added to the entry's stamp, so all replicas get the same deadline.
+"""Key expiry commands. Relative times are added to the log entry's timestamp, so all replicas compute the same
+deadline.
 
 https://redis.io/docs/latest/commands/expire/
 """
@@ -14,7 +15,7 @@ from raftkv.protocol.replies import Reply
 
 _CONDITIONS: Final = frozenset((b"NX", b"XX", b"GT", b"LT"))
 _FOREVER: Final = INT64_MAX + 1
-"""For GT and LT a key without expiry lives longer than any other."""
+"""The deadline that GT and LT assume for a key without a TTL, later than any real deadline."""
 _MISSING: Final = -2
 _NO_EXPIRY: Final = -1
 
@@ -42,11 +43,11 @@ def _allowed(conditions: set[bytes], at_ms: int, current_ms: int | None) -> bool
 
 
 def _expire(ctx: Context, argv: Argv, *, unit_ms: int, base_ms: int) -> int:
-    """Give ``argv[1]`` a deadline of ``argv[2]`` units after ``base_ms``; one that has passed deletes the key."""
+    """Set the deadline of ``argv[1]`` to ``argv[2]`` units after ``base_ms``. A past deadline deletes the key."""
     name = argv[0].decode().lower()
     conditions = _parse_conditions(argv[3:])
     at_ms = parse_int(argv[2]) * unit_ms
-    # Negative times are allowed (they delete); only what does not fit 64 bits is refused.
+    # Negative times are allowed and delete the key. Only values that overflow 64 bits are rejected.
     if not INT64_MIN <= at_ms <= INT64_MAX - base_ms:
         raise invalid_expire(name)
     at_ms += base_ms
@@ -59,7 +60,7 @@ def _expire(ctx: Context, argv: Argv, *, unit_ms: int, base_ms: int) -> int:
 
 @command(
     "EXPIRE", arity=-3, flags="write fast", keys=(1, 1, 1), group="generic", since="1.0.0",
-    syntax="key seconds [NX | XX | GT | LT]", summary="Let a key expire so many seconds from now.",
+    syntax="key seconds [NX | XX | GT | LT]", summary="Set a key's time to live in seconds.",
 )  # fmt: skip
 def expire(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1000, base_ms=ctx.now_ms)
@@ -67,7 +68,7 @@ def expire(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "PEXPIRE", arity=-3, flags="write fast", keys=(1, 1, 1), group="generic", since="2.6.0",
-    syntax="key milliseconds [NX | XX | GT | LT]", summary="Let a key expire so many milliseconds from now.",
+    syntax="key milliseconds [NX | XX | GT | LT]", summary="Set a key's time to live in milliseconds.",
 )  # fmt: skip
 def pexpire(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1, base_ms=ctx.now_ms)
@@ -76,7 +77,7 @@ def pexpire(ctx: Context, argv: Argv) -> Reply:
 @command(
     "EXPIREAT", arity=-3, flags="write fast", keys=(1, 1, 1), group="generic", since="1.2.0",
     syntax="key unix-time-seconds [NX | XX | GT | LT]",
-    summary="Let a key expire at a time given in seconds since the epoch.",
+    summary="Set a key's expiry time as a Unix timestamp in seconds.",
 )  # fmt: skip
 def expireat(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1000, base_ms=0)
@@ -85,14 +86,14 @@ def expireat(ctx: Context, argv: Argv) -> Reply:
 @command(
     "PEXPIREAT", arity=-3, flags="write fast", keys=(1, 1, 1), group="generic", since="2.6.0",
     syntax="key unix-time-milliseconds [NX | XX | GT | LT]",
-    summary="Let a key expire at a time given in milliseconds since the epoch.",
+    summary="Set a key's expiry time as a Unix timestamp in milliseconds.",
 )  # fmt: skip
 def pexpireat(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1, base_ms=0)
 
 
 def _time(ctx: Context, key: bytes, *, unit_ms: int, base_ms: int) -> int:
-    """The deadline of ``key`` in units after ``base_ms``, rounded half up; -1 if it has none, -2 if it is missing."""
+    """Return the deadline of ``key`` in units after ``base_ms``, rounded half up, or -1 (no TTL) or -2 (no key)."""
     if key not in ctx.db:
         return _MISSING
     at_ms = ctx.db.expire_at(key)
@@ -101,7 +102,7 @@ def _time(ctx: Context, key: bytes, *, unit_ms: int, base_ms: int) -> int:
 
 @command(
     "TTL", arity=2, flags="readonly fast", keys=(1, 1, 1), group="generic", since="1.0.0", syntax="key",
-    summary="Seconds until a key expires; -1: never, -2: no such key.",
+    summary="Get a key's time to live in seconds. Returns -1 if it has no TTL, -2 if it does not exist.",
 )  # fmt: skip
 def ttl(ctx: Context, argv: Argv) -> Reply:
     return _time(ctx, argv[1], unit_ms=1000, base_ms=ctx.now_ms)
@@ -109,7 +110,7 @@ def ttl(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "PTTL", arity=2, flags="readonly fast", keys=(1, 1, 1), group="generic", since="2.6.0", syntax="key",
-    summary="Milliseconds until a key expires; -1: never, -2: no such key.",
+    summary="Get a key's time to live in milliseconds. Returns -1 if it has no TTL, -2 if it does not exist.",
 )  # fmt: skip
 def pttl(ctx: Context, argv: Argv) -> Reply:
     return _time(ctx, argv[1], unit_ms=1, base_ms=ctx.now_ms)
@@ -117,7 +118,7 @@ def pttl(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "EXPIRETIME", arity=2, flags="readonly fast", keys=(1, 1, 1), group="generic", since="7.0.0", syntax="key",
-    summary="When a key expires, seconds since the epoch; -1: never, -2: no such key.",
+    summary="Get a key's expiry time in Unix seconds. Returns -1 if it has no TTL, -2 if it does not exist.",
 )  # fmt: skip
 def expiretime(ctx: Context, argv: Argv) -> Reply:
     return _time(ctx, argv[1], unit_ms=1000, base_ms=0)
@@ -125,7 +126,7 @@ def expiretime(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "PEXPIRETIME", arity=2, flags="readonly fast", keys=(1, 1, 1), group="generic", since="7.0.0", syntax="key",
-    summary="When a key expires, milliseconds since the epoch; -1: never, -2: no such key.",
+    summary="Get a key's expiry time in Unix milliseconds. Returns -1 if it has no TTL, -2 if it does not exist.",
 )  # fmt: skip
 def pexpiretime(ctx: Context, argv: Argv) -> Reply:
     return _time(ctx, argv[1], unit_ms=1, base_ms=0)
@@ -133,7 +134,7 @@ def pexpiretime(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "PERSIST", arity=2, flags="write fast", keys=(1, 1, 1), group="generic", since="2.2.0", syntax="key",
-    summary="Let a key live for ever; 1 if it would have expired.",
+    summary="Remove a key's TTL. Returns 1 if it had one.",
 )  # fmt: skip
 def persist(ctx: Context, argv: Argv) -> Reply:
     return int(ctx.db.persist(argv[1]))

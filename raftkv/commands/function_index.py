@@ -1,6 +1,6 @@
-"""Finds the functions of the loaded libraries, by running each library to see what it registers.
+"""An index of the functions in the loaded libraries, built by running each library and recording what it registers.
 
-Only the texts are replicated. The index is derived from them, for each interpreter on its own.
+Only the source code is replicated. Each interpreter derives its own index from that source.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Function:
 
 
 class FunctionIndex:
-    """The functions of one set of libraries."""
+    """Looks up the functions of a set of libraries by name or by library source."""
 
     def __init__(self, libraries: dict[bytes, bytes], by_code: dict[bytes, list[Function]], version: int) -> None:
         self.libraries = libraries
@@ -37,15 +37,15 @@ class FunctionIndex:
         self._by_lower_name = {name.lower(): one for name, one in reversed(self.by_name.items()) if version >= V4}
 
     def find(self, name: bytes) -> Function | None:
-        """From cluster version 4 on, case does not matter.
+        """Return the function called ``name``, ignoring case from cluster version 4 on.
 
-        Names that differ only in case could be loaded before. The exact spelling wins, and then the first loaded.
+        Earlier versions accepted names that differ only in case. An exact match wins, then the function loaded first.
         """
         return self.by_name.get(name) or self._by_lower_name.get(name.lower())
 
 
 def functions_of(library: Library, version: int) -> FunctionIndex:
-    """The functions that an entry of ``version`` can call."""
+    """Return the index of the functions that a log entry of cluster version ``version`` can call."""
     runs = runs_of(library, version)
     index: FunctionIndex | None = runs.functions
     if index is None or index.libraries is not library.functions:
@@ -55,7 +55,9 @@ def functions_of(library: Library, version: int) -> FunctionIndex:
 
 
 def set_libraries(library: Library, libraries: dict[bytes, bytes], version: int) -> None:
-    """Replace all libraries. Raises CommandError when a new one does not load, or a function's name is taken."""
+    """Replace all libraries. Raises CommandError if a new library fails to load or a function name is already
+    in use.
+    """
     runs = runs_of(library, version)
     by_code: dict[bytes, list[Function]] = {}
     if version >= V4:
@@ -83,7 +85,11 @@ def _refuse_taken(taken: Iterable[Function]) -> None:
 
 
 def _stored(library: Library, code: bytes, version: int) -> list[Function]:
-    """A library that was accepted below cluster version 4 and no longer loads keeps the interpreter that accepted it."""
+    """Return the functions of a stored library.
+
+    A library that was accepted before cluster version 4 and fails to load in the current interpreter keeps running in
+    the interpreter that accepted it.
+    """
     runs = runs_of(library, version)
     if version < V4:
         return _registered(runs, code)
@@ -98,7 +104,7 @@ def _stored(library: Library, code: bytes, version: int) -> list[Function]:
 
 
 def _registered(runs: ScriptRuns, code: bytes) -> list[Function]:
-    """Run a library. Raises CommandError."""
+    """Run a library and return the functions that it registers. Raises CommandError."""
     head = head_of_library(code)
     assert head.name is not None
     program = Program(head.name, head.body, b"")

@@ -1,4 +1,4 @@
-"""FUNCTION and FCALL: libraries of functions, which stay as data does.
+"""FUNCTION and FCALL. Function libraries are replicated and persisted like data.
 
 https://redis.io/docs/latest/develop/programmability/functions-intro/
 """
@@ -49,7 +49,7 @@ _HELP: Final = [
 
 # ------------------------------------------------------------------ calls
 def _linearizable(ctx: Context) -> Library:
-    """Functions belong to the whole cluster. Raises CommandError in an eventual database."""
+    """Return the cluster-wide script library. Raises CommandError if the selected database is eventual."""
     if ctx.db.eventual:
         raise CommandError(f"database {ctx.db_index} is eventual: load functions in a linearizable one, where they run")
     return ctx.keyspace.library
@@ -69,7 +69,7 @@ def _call(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
 
 @command(
     "FCALL", arity=-3, flags=_WRITES, group="scripting", since="7.0.0", version=2, syntax=_SYNTAX, key_finder=keys_of_script,
-    complexity="Depends on the function", summary="Run a function of a library, in one step.",
+    complexity="Depends on the function", summary="Call a library function atomically.",
 )  # fmt: skip
 def fcall(ctx: Context, argv: Argv) -> Reply:
     return _call(ctx, argv, read_only=False)
@@ -77,7 +77,7 @@ def fcall(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "FCALL_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", version=2, syntax=_SYNTAX, key_finder=keys_of_script,
-    complexity="Depends on the function", summary="Run a function that only reads, on any node and without the log.",
+    complexity="Depends on the function", summary="Call a read-only function on any node, without writing to the Raft log.",
 )  # fmt: skip
 def fcall_ro(ctx: Context, argv: Argv) -> Reply:
     return _call(ctx, argv, read_only=True)
@@ -86,7 +86,7 @@ def fcall_ro(ctx: Context, argv: Argv) -> Reply:
 # ------------------------------------------------------------------ libraries
 @command(
     "FUNCTION LOAD", arity=-3, flags="write denyoom noscript", group="scripting", since="7.0.0", version=2,
-    syntax="[REPLACE] function-code", complexity="O(1)", summary="Keep a library of functions on all nodes; its name.",
+    syntax="[REPLACE] function-code", complexity="O(1)", summary="Load a function library on all nodes. Returns the library name.",
 )  # fmt: skip
 def function_load(ctx: Context, argv: Argv) -> Reply:
     library = _linearizable(ctx)
@@ -128,7 +128,7 @@ def function_flush(ctx: Context, argv: Argv) -> Reply:
 @command(
     "FUNCTION LIST", arity=-2, flags="noscript", group="scripting", since="7.0.0", version=2,
     syntax="[LIBRARYNAME library-name-pattern] [WITHCODE]", complexity="O(N) with N the number of functions",
-    summary="The libraries and their functions.",
+    summary="List the libraries and their functions.",
 )  # fmt: skip
 def function_list(ctx: Context, argv: Argv) -> Reply:
     words, with_code, pattern = iter(argv[2:]), False, None
@@ -159,7 +159,7 @@ def function_list(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "FUNCTION STATS", arity=2, flags="noscript allow_busy", group="scripting", since="7.0.0", version=2,
-    summary="How many libraries and functions there are. None runs while anybody can ask.",
+    summary="Count the libraries and functions. Never reports a running function, because functions run atomically.",
 )  # fmt: skip
 def function_stats(ctx: Context, _argv: Argv) -> Reply:
     library = ctx.keyspace.library
@@ -170,7 +170,7 @@ def function_stats(ctx: Context, _argv: Argv) -> Reply:
 
 @command(
     "FUNCTION KILL", arity=2, flags="noscript allow_busy", group="scripting", since="7.0.0", version=2,
-    summary="Nothing to kill: a function is stopped by itself after a number of steps, and others wait for it.",
+    summary="Always fails with NOTBUSY: functions run atomically and are stopped by a step limit.",
 )  # fmt: skip
 def function_kill(_ctx: Context, _argv: Argv) -> Reply:
     raise not_busy()
@@ -178,7 +178,7 @@ def function_kill(_ctx: Context, _argv: Argv) -> Reply:
 
 @command(
     "FUNCTION DUMP", arity=2, flags="noscript", group="scripting", since="7.0.0", version=2,
-    complexity="O(N) with N the number of functions", summary="All libraries, in the form that Redis restores.",
+    complexity="O(N) with N the number of functions", summary="Serialize all libraries in a format that Redis can restore.",
 )  # fmt: skip
 def function_dump(ctx: Context, _argv: Argv) -> Reply:
     return dump_functions(ctx.keyspace.library.functions.values())
@@ -187,7 +187,7 @@ def function_dump(ctx: Context, _argv: Argv) -> Reply:
 @command(
     "FUNCTION RESTORE", arity=-3, flags="write denyoom noscript", group="scripting", since="7.0.0", version=2,
     syntax="serialized-value [FLUSH | APPEND | REPLACE]", complexity="O(N) with N the number of functions",
-    summary="Load what FUNCTION DUMP answered, here or on a Redis.",
+    summary="Load libraries from a FUNCTION DUMP payload of raftkv or Redis.",
 )  # fmt: skip
 def function_restore(ctx: Context, argv: Argv) -> Reply:
     library = _linearizable(ctx)
@@ -211,7 +211,7 @@ def function_restore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "FUNCTION HELP", arity=2, flags="loading stale", group="scripting", since="7.0.0", version=2,
-    summary="What the sub-commands of FUNCTION are.",
+    summary="List the FUNCTION subcommands.",
 )  # fmt: skip
 def function_help(_ctx: Context, _argv: Argv) -> Reply:
     return list(_HELP)

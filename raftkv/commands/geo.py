@@ -1,4 +1,4 @@
-"""Places on the earth: https://redis.io/docs/latest/commands/?group=geo, version 7.0."""
+"""Geospatial commands: https://redis.io/docs/latest/commands/?group=geo, version 7.0."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftkv.store.zset import ScoreRange, ZSet
 Place = tuple[float, float]
 """Longitude and latitude."""
 Measure = Callable[[Place], float | None]
-"""The distance from the middle, None for who is outside."""
+"""A function that returns a location's distance from the center of the search, or None if it is outside the area."""
 
 _UNITS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _LETTERS: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
@@ -30,7 +30,7 @@ _WITH: Final = "[WITHCOORD] [WITHDIST] [WITHHASH]"
 _COMPLEXITY: Final = "O(N + log M) for N members in the cells around the area, of M"
 
 
-# ------------------------------------------------------------------ words
+# ------------------------------------------------------------------ argument parsing
 def _place(longitude: bytes, latitude: bytes) -> Place:
     place = parse_float(longitude), parse_float(latitude)
     if not (LONGITUDES[0] <= place[0] <= LONGITUDES[1] and LATITUDES[0] <= place[1] <= LATITUDES[1]):
@@ -46,7 +46,7 @@ def _unit(word: bytes) -> float:
 
 
 def _radius(radius: bytes, unit: bytes) -> tuple[float, float, float]:
-    """(unit, width, height) of a :class:`Shape`."""
+    """Parse a radius into the (unit, width, height) of a :class:`Shape`."""
     length = parse_float(radius, "need numeric radius")
     if length < 0:
         raise CommandError("radius cannot be negative")
@@ -67,11 +67,11 @@ def _place_of(zset: ZSet, member: bytes) -> Place:
     return geohash.place_of(score)
 
 
-# ------------------------------------------------------------------ members and their places
+# ------------------------------------------------------------------ members and locations
 @command(
     "GEOADD", arity=-5, flags="write denyoom", keys=(1, 1, 1), group="geo", since="3.2.0", version=2,
     syntax="key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]", complexity="O(log N) for each member",
-    summary="Put members at places; the key is a sorted set then. How many are new, with CH: or have moved.",
+    summary="Add members with coordinates to a geospatial index (a sorted set). Returns the number added, or with CH added or moved.",
 )  # fmt: skip
 def geoadd(ctx: Context, argv: Argv) -> Reply:
     at = 2
@@ -87,7 +87,7 @@ def geoadd(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "GEOPOS", arity=-2, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.0", version=2, syntax="key [member [member ...]]",
-    complexity="O(N) for N members", summary="Longitude and latitude of each member.",
+    complexity="O(N) for N members", summary="Get the longitude and latitude of members.",
 )  # fmt: skip
 def geopos(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1]) or ZSet()
@@ -97,7 +97,7 @@ def geopos(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "GEODIST", arity=-4, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.0", version=2,
-    syntax="key member1 member2 [M | KM | FT | MI]", summary="How far two members are from each other, on a sphere.",
+    syntax="key member1 member2 [M | KM | FT | MI]", summary="Get the great-circle distance between two members.",
 )  # fmt: skip
 def geodist(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 5:
@@ -116,7 +116,7 @@ def _distance(distance: float) -> bytes:
 
 @command(
     "GEOHASH", arity=-2, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.0", version=2, syntax="key [member [member ...]]",
-    complexity="O(N) for N members", summary="The geohash of each member: eleven letters that other programs know, too.",
+    complexity="O(N) for N members", summary="Get the standard 11-character geohash of members.",
 )  # fmt: skip
 def geohash_(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1]) or ZSet()
@@ -124,7 +124,10 @@ def geohash_(ctx: Context, argv: Argv) -> Reply:
 
 
 def _letters(score: float) -> bytes:
-    """A geohash divides all latitudes. It has 55 bits, of which ours knows 52, and Redis ten letters."""
+    """Convert a score to a standard geohash, which covers latitudes -90 to 90.
+
+    Eleven characters need 55 bits and a score has only 52, so like Redis this computes ten characters and appends a 0.
+    """
     bits = geohash.cell_at(geohash.place_of(score), latitudes=(-90.0, 90.0)).bits
     found = [_LETTERS[bits >> (2 * geohash.STEPS - 5 * at) & 31] for at in range(1, _LETTER_COUNT)]
     return bytes([*found, _LETTERS[0]])
@@ -140,13 +143,13 @@ class _Found(NamedTuple):
 
 @dataclass(slots=True)
 class _Search:
-    """What is asked for."""
+    """The parsed options of a geospatial search."""
 
     place: Place | None = None
     area: tuple[float, float, float] | None = None
     circle: bool = True
     told: set[bytes] = field(default_factory=set)
-    """WITHDIST, WITHHASH and WITHCOORD, as far as given."""
+    """The WITHDIST, WITHHASH and WITHCOORD options that were given."""
     order: bytes = b""
     count: int = 0
     any: bool = False
@@ -154,7 +157,7 @@ class _Search:
     stores_distance: bool = False
 
     def take(self, word: bytes, args: Iterator[bytes]) -> bool:
-        """An option that all forms have; whether this is one."""
+        """Parse an option common to all search commands. Return False if ``option`` is not one of those."""
         if word in (b"WITHDIST", b"WITHHASH", b"WITHCOORD"):
             self.told.add(word)
         elif word in (b"ASC", b"DESC"):
@@ -173,12 +176,12 @@ class _Search:
         return True
 
     def check(self, name: str) -> None:
-        """Whether the options go together."""
+        """Raise CommandError if the options conflict."""
         if self.target is not None and self.told:
             raise CommandError(f"{name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
 
     def _measure(self, shape: Shape) -> Measure:
-        """What is stored has to be the same on all replicas, and takes longer."""
+        """Choose the distance function. Stored results must match on all replicas, so they use slower, exact math."""
         if self.target is None:
             return lambda place: shape.distance_to(place, QUICK)
         if self.stores_distance or (self.count and not self.any):
@@ -186,7 +189,7 @@ class _Search:
         return lambda place: 0.0 if shape.holds(place) else None
 
     def run(self, ctx: Context, zset: ZSet) -> list[_Found]:
-        """Who is there, in the order that was asked for, or that of the cells."""
+        """Return the members inside the area, in the requested order or else in cell order."""
         assert self.place is not None
         assert self.area is not None
         shape = Shape(self.place, *self.area, self.circle)
@@ -213,7 +216,7 @@ def _inside(ctx: Context, zset: ZSet, cells: Iterable[Cell], measure: Measure) -
 
 
 def _answer(ctx: Context, search: _Search, zset: ZSet | None) -> Reply:
-    """The members, or how many were stored."""
+    """Run a search and return the matching members, or their count if they are stored."""
     if search.any and not search.count:
         raise CommandError("the ANY argument requires COUNT argument")
     if search.target is None:
@@ -274,7 +277,7 @@ def _geosearch(ctx: Context, argv: Argv, source: int) -> Reply:
 @command(
     "GEOSEARCH", arity=-7, flags="readonly", keys=(1, 1, 1), group="geo", since="6.2.0", version=2,
     syntax=f"key {_SEARCH_AREA} {_ORDER} {_WITH}", complexity=_COMPLEXITY,
-    summary="The members in a circle or a rectangle around a member or a place.",
+    summary="Find the members within a circle or box centered on a member or on coordinates.",
 )  # fmt: skip
 def geosearch(ctx: Context, argv: Argv) -> Reply:
     return _geosearch(ctx, argv, 1)
@@ -283,7 +286,7 @@ def geosearch(ctx: Context, argv: Argv) -> Reply:
 @command(
     "GEOSEARCHSTORE", arity=-8, flags="write denyoom", keys=(1, 2, 1), group="geo", since="6.2.0", version=2,
     syntax=f"destination source {_SEARCH_AREA} {_ORDER} [STOREDIST]", complexity=_COMPLEXITY,
-    summary="Store what GEOSEARCH finds, with its places or, with STOREDIST, its distances; how many that are.",
+    summary="Store the result of GEOSEARCH, scored by location or, with STOREDIST, by distance. Returns the number stored.",
 )  # fmt: skip
 def geosearchstore(ctx: Context, argv: Argv) -> Reply:
     return _geosearch(ctx, argv, 2)
@@ -291,9 +294,9 @@ def geosearchstore(ctx: Context, argv: Argv) -> Reply:
 
 # ------------------------------------------------------------------ GEORADIUS
 def keys_of_radius(argv: Argv) -> list[bytes]:
-    """What is searched, and where it is stored."""
+    """Return the source key of a GEORADIUS command, and its destination key if there is one."""
     start = 6 if argv[0].upper() == b"GEORADIUS" else 5
-    words = iter(argv[start:])  # a key is taken out of them: it may be called "store"
+    words = iter(argv[start:])  # consume the key with its option: the key itself may be named "store"
     targets = [key for word in words if word.upper() in (b"STORE", b"STOREDIST") for key in islice(words, 1)]
     return argv[1:2] + targets[-1:]
 
@@ -324,8 +327,8 @@ _STORE: Final = "[STORE key | STOREDIST key]"
 
 
 def _declare(name: str, words: str, arity: int, *, by_member: bool, instead: str) -> None:
-    """A form that may store, and its twin that only reads."""
-    summary = f"As {instead}, which came later."
+    """Register a GEORADIUS command and its read-only ``_RO`` variant."""
+    summary = f"Older form of {instead}."
 
     @command(
         name, arity=arity, flags="write denyoom", keys=(1, 1, 1), key_finder=keys_of_radius, group="geo", since="3.2.0", version=2,
@@ -337,7 +340,7 @@ def _declare(name: str, words: str, arity: int, *, by_member: bool, instead: str
     @command(
         f"{name}_RO", arity=arity, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.10", version=2,
         syntax=f"key {words} {_WITH} [COUNT count [ANY]] [ASC | DESC]", complexity=_COMPLEXITY,
-        summary=f"{name} without STORE, as a read.",
+        summary=f"Read-only variant of {name}, without STORE.",
     )  # fmt: skip
     def radius_ro(ctx: Context, argv: Argv) -> Reply:
         return _georadius(ctx, argv, by_member=by_member, may_store=False)

@@ -1,16 +1,21 @@
-r"""Glob patterns as KEYS, SCAN and CONFIG GET use them.
+r"""Glob patterns for KEYS, SCAN and CONFIG GET.
 
-``*`` any bytes, ``?`` one byte, ``[abc]``, ``[a-z]``, ``[^a]`` one byte of (not of) a class, ``\x`` the byte x.
+``*`` matches any bytes, ``?`` matches one byte, ``[abc]``, ``[a-z]`` and ``[^a]`` match one byte in (or not in) a
+class, and ``\x`` matches the byte x.
 
-Every token but ``*`` takes exactly one byte. A pattern is therefore a row of fixed-length pieces between stars:
-the first stands at the start, the last at the end, each other one as far to the left as it can. No choice is ever
-taken back, so that a hostile pattern (``a*a*a*a*b``) costs O(pattern x text) and not exponential time, as it does
-with a regular expression or with recursion.
+Every token except ``*`` matches exactly one byte, so a pattern is a sequence of fixed-length pieces separated by stars.
+The first piece is anchored at the start, the last at the end, and each other piece takes its leftmost match. There is
+no backtracking, so a hostile pattern (``a*a*a*a*b``) costs O(pattern x text), whereas a regular expression or a
+recursive matcher would take exponential time.
 
-Odd cases follow Redis' matcher: a class that is not closed ends with the pattern, ``[a-]`` is a range up to ``]``,
-a reversed range is turned round, a range counts bytes as signed numbers (0x80 to 0xff stand before 0), an empty class
-matches nothing, a backslash at the end is itself, and the empty text matches no pattern but the empty one, not even
-``**`` (of ``*`` alone KEYS and SCAN ask no matcher).
+Edge cases follow the Redis matcher:
+
+- An unclosed class extends to the end of the pattern, and an empty class matches nothing.
+- ``[a-]`` is a range up to ``]``, and the ends of a reversed range are swapped.
+- Ranges compare bytes as signed numbers (0x80 to 0xff sort before 0).
+- A trailing backslash matches itself.
+- Empty text matches only the empty pattern, not even ``**``. KEYS and SCAN skip matching for a lone ``*``.
+
 https://redis.io/docs/latest/commands/keys/
 """
 
@@ -30,14 +35,14 @@ _ANY_BYTE: Final = b"(?s:.)"
 _NO_BYTE: Final = b"(?!)"
 _SIGN_BIT: Final = 0x80
 PATTERN_BYTES_MAX: Final = 4096
-"""A longer pattern is refused: compiling one takes some microseconds a byte, and it may be part of a transaction."""
+"""The maximum pattern length. Compiling takes a few microseconds per byte and may happen inside a transaction."""
 
 
 @lru_cache(maxsize=_CACHED_PATTERNS)
 def compile_glob(pattern: bytes, *, ignore_case: bool = False) -> Matcher:
-    """A function that says whether a whole text matches ``pattern``.
+    """Return a function that tests whether an entire string matches ``pattern``.
 
-    Raises CommandError when the pattern is longer than PATTERN_BYTES_MAX.
+    Raises CommandError if the pattern is longer than PATTERN_BYTES_MAX.
     """
     if len(pattern) > PATTERN_BYTES_MAX:
         raise CommandError(f"pattern is longer than {PATTERN_BYTES_MAX} bytes")
@@ -68,12 +73,12 @@ def compile_glob(pattern: bytes, *, ignore_case: bool = False) -> Matcher:
 
 
 def literal(pattern: bytes) -> bool:
-    """Whether ``pattern`` has no special byte, so that it can only match itself."""
+    """Return whether ``pattern`` has no special characters and so matches only itself."""
     return not any(special in pattern for special in (b"*", b"?", b"[", b"\\"))
 
 
 def _parse(pattern: bytes) -> list[list[bytes]]:
-    """Pieces between stars; a piece is a list of regular expressions for one byte each."""
+    """Split a pattern at its stars. Each piece is a list of regular expressions that match one byte each."""
     pieces: list[list[bytes]] = [[]]
     at = 0
     while at < len(pattern):
@@ -95,7 +100,7 @@ def _parse(pattern: bytes) -> list[list[bytes]]:
 
 
 def _parse_class(pattern: bytes, at: int) -> tuple[bytes, int]:
-    """The class whose content begins at ``at``: (regular expression, where the pattern goes on)."""
+    """Parse the character class whose body starts at ``at``. Return its regular expression and the next offset."""
     negated = pattern[at : at + 1] == b"^"
     if negated:
         at += 1
@@ -118,7 +123,7 @@ def _parse_class(pattern: bytes, at: int) -> tuple[bytes, int]:
 
 
 def _parse_range(one: int, other: int) -> bytes:
-    """The bytes from one to the other in either order, as signed numbers (C's char): 0x80 to 0xff stand before 0."""
+    """Translate a byte range given in either order. Bytes compare as signed C chars: 0x80 to 0xff sort before 0."""
     low, high = sorted((one, other), key=lambda byte: byte ^ _SIGN_BIT)
     if low <= high:
         return _escaped(low) + b"-" + _escaped(high)

@@ -1,13 +1,12 @@
-"""The cursor of HSCAN and ZSCAN: a point in the space of 32-bit hashes of names.
+"""Stateless cursors for HSCAN and ZSCAN. A cursor is a position in the 32-bit hash space of field or member names.
 
-A call returns the names whose hash lies in the window that begins at the cursor; the next cursor is the window's end.
-A name never changes its hash, so a name that is present during the whole scan lies in exactly one window and is
-returned exactly once, whatever is added, removed, stored anew or restored from a snapshot in between, and
-whichever node answers. No state is kept for a scan.
+A call returns the names whose hash falls in a window that starts at the cursor, and the end of that window is the next
+cursor. The hash of a name never changes, so a name that exists throughout the scan is returned exactly once. This holds
+across additions, removals, rewrites and snapshot restores, and whichever node serves each call.
 
-The price: a call looks at every name, some 80 ns each, because a dict cannot be entered in the middle. The window
-is therefore never narrower than a share of 1 / CALLS_MAX: a whole scan of N names costs O(CALLS_MAX * N) and not
-O(N * N / COUNT), and may return more than COUNT names at a time, as SCAN allows.
+The cost is that every call hashes every name (about 80 ns each), because a dict cannot be iterated from the middle. A
+window therefore covers at least 1 / CALLS_MAX of the space. A full scan of N names costs O(CALLS_MAX * N) rather than
+O(N * N / COUNT), and a call may return more than COUNT names, which SCAN allows.
 """
 
 from __future__ import annotations
@@ -17,16 +16,16 @@ from typing import Final
 from zlib import crc32
 
 SMALL_MAX: Final = 128
-"""Up to this size everything is returned at once, whatever COUNT says, as Redis does with its compact encoding."""
+"""Collections up to this size are returned in one call regardless of COUNT, like the compact encodings of Redis."""
 CALLS_MAX: Final = 64
-"""A scan with an unchanged number of names takes at most so many calls."""
+"""The maximum number of calls in a full scan, provided the number of names does not change."""
 _SPACE: Final = 1 << 32
 
 
 def scan_page(names: Collection[bytes], cursor: int, count: int) -> tuple[int, list[bytes]]:
-    """Some ``count`` of ``names`` (sometimes none) in byte order, and the next cursor, 0 at the end.
+    """Return the next cursor (0 at the end) and about ``count`` names, possibly none, in byte order.
 
-    At most SMALL_MAX names come in their own order.
+    A collection of at most SMALL_MAX names is returned whole, in its own order.
     """
     size = len(names)
     if size <= SMALL_MAX:

@@ -1,4 +1,4 @@
-"""Hashes: ``dict[bytes, bytes]``, in insertion order of the fields.
+"""Hash commands. A hash is a ``dict[bytes, bytes]`` that keeps its fields in insertion order.
 
 Source: https://redis.io/docs/latest/commands/?group=hash, version 7.0.
 """
@@ -26,7 +26,7 @@ def _hash(ctx: Context, key: bytes) -> Hash | None:
 
 
 def _put(ctx: Context, key: bytes, fields: Hash | None, changes: Hash) -> int:
-    """Write ``changes`` to the hash at ``key`` (None: create it); how many fields are new."""
+    """Write ``changes`` to the hash at ``key``, creating it if ``fields`` is None. Return the number of new fields."""
     if fields is None:
         ctx.db.set(key, changes)
         return len(changes)
@@ -39,7 +39,7 @@ def _put(ctx: Context, key: bytes, fields: Hash | None, changes: Hash) -> int:
 # -------------------------------------------------------------------- write
 @command(
     "HSET", arity=-4, flags="write denyoom fast", keys=(1, 1, 1), group="hash", since="2.0.0",
-    summary="Put values into fields of a hash; how many fields are new.",
+    summary="Set fields of a hash. Returns the number of fields added.",
     syntax="key field value [field value ...]", complexity="O(N) for N fields named",
 )  # fmt: skip
 def hset(ctx: Context, argv: Argv) -> Reply:
@@ -51,7 +51,7 @@ def hset(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "HMSET", arity=-4, flags="write denyoom fast", keys=(1, 1, 1), group="hash", since="2.0.0",
-    summary="Put values into fields of a hash, as HSET does, and answer OK.",
+    summary="Like HSET, but return OK.",
     syntax="key field value [field value ...]", complexity="O(N) for N fields named",
 )  # fmt: skip
 def hmset(ctx: Context, argv: Argv) -> Reply:
@@ -61,7 +61,7 @@ def hmset(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "HSETNX", arity=4, flags="write denyoom fast", keys=(1, 1, 1), group="hash", since="2.0.0",
-    summary="Put a value into a field that a hash does not have yet; 1 if it did not.",
+    summary="Set a hash field only if it does not exist. Returns 1 if it was set.",
     syntax="key field value",
 )  # fmt: skip
 def hsetnx(ctx: Context, argv: Argv) -> Reply:
@@ -74,7 +74,7 @@ def hsetnx(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "HDEL", arity=-3, flags="write fast", keys=(1, 1, 1), group="hash", since="2.0.0",
-    summary="Take fields out of a hash; how many there were.",
+    summary="Delete fields from a hash. Returns the number deleted.",
     syntax="key field [field ...]", complexity="O(N) for N fields named",
 )  # fmt: skip
 def hdel(ctx: Context, argv: Argv) -> Reply:
@@ -93,7 +93,7 @@ def hdel(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "HINCRBY", arity=4, flags="write denyoom fast", keys=(1, 1, 1), group="hash", since="2.0.0",
-    summary="Add to the integer in a field; a missing one counts as 0.",
+    summary="Increment the integer in a hash field. A missing field counts as 0.",
     syntax="key field increment",
 )  # fmt: skip
 def hincrby(ctx: Context, argv: Argv) -> Reply:
@@ -110,7 +110,7 @@ def hincrby(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "HINCRBYFLOAT", arity=4, flags="write denyoom fast", keys=(1, 1, 1), group="hash", since="2.6.0",
-    summary="Add to the decimal number in a field, with the digits of an 80-bit float.",
+    summary="Increment the number in a hash field by a floating-point amount, with 80-bit precision.",
     syntax="key field increment",
 )  # fmt: skip
 def hincrbyfloat(ctx: Context, argv: Argv) -> Reply:
@@ -128,7 +128,7 @@ def hincrbyfloat(ctx: Context, argv: Argv) -> Reply:
 # -------------------------------------------------------------------- read
 @command(
     "HGET", arity=3, flags="readonly fast", keys=(1, 1, 1), group="hash", since="2.0.0",
-    summary="What a field of a hash holds; nil if it is missing.",
+    summary="Get the value of a hash field, or nil if it does not exist.",
     syntax="key field",
 )  # fmt: skip
 def hget(ctx: Context, argv: Argv) -> Reply:
@@ -138,8 +138,8 @@ def hget(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "HMGET", arity=-3, flags="readonly fast", keys=(1, 1, 1), group="hash", since="2.0.0",
-    summary="What each of several fields holds; nil for a missing one.",
-    syntax="key field [field ...]", complexity="O(N) for N fields asked for",
+    summary="Get the values of several hash fields, with nil for each missing field.",
+    syntax="key field [field ...]", complexity="O(N) for N fields requested",
 )  # fmt: skip
 def hmget(ctx: Context, argv: Argv) -> Reply:
     fields = _hash(ctx, argv[1]) or {}
@@ -148,17 +148,17 @@ def hmget(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "HGETALL", arity=2, flags="readonly", keys=(1, 1, 1), group="hash", since="2.0.0",
-    summary="A whole hash: each field and what it holds.",
+    summary="Get all fields and values of a hash.",
     syntax="key", complexity="O(N) for N fields",
 )  # fmt: skip
 def hgetall(ctx: Context, argv: Argv) -> Reply:
-    # A copy, because the reply of a command in a transaction is encoded after the commands that follow it.
+    # Return a copy: inside a transaction, the reply is encoded only after later commands have run.
     return dict(_hash(ctx, argv[1]) or {})
 
 
 @command(
     "HKEYS", arity=2, flags="readonly", keys=(1, 1, 1), group="hash", since="2.0.0",
-    summary="The names of the fields of a hash.",
+    summary="Get the field names of a hash.",
     syntax="key", complexity="O(N) for N fields",
 )  # fmt: skip
 def hkeys(ctx: Context, argv: Argv) -> Reply:
@@ -167,7 +167,7 @@ def hkeys(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "HVALS", arity=2, flags="readonly", keys=(1, 1, 1), group="hash", since="2.0.0",
-    summary="What the fields of a hash hold, without their names.",
+    summary="Get the values of a hash.",
     syntax="key", complexity="O(N) for N fields",
 )  # fmt: skip
 def hvals(ctx: Context, argv: Argv) -> Reply:
@@ -176,7 +176,7 @@ def hvals(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "HLEN", arity=2, flags="readonly fast", keys=(1, 1, 1), group="hash", since="2.0.0",
-    summary="How many fields a hash has.",
+    summary="Get the number of fields in a hash.",
     syntax="key",
 )  # fmt: skip
 def hlen(ctx: Context, argv: Argv) -> Reply:
@@ -185,7 +185,7 @@ def hlen(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "HEXISTS", arity=3, flags="readonly fast", keys=(1, 1, 1), group="hash", since="2.0.0",
-    summary="Whether a hash has a field: 1 or 0.",
+    summary="Check whether a hash field exists. Returns 1 or 0.",
     syntax="key field",
 )  # fmt: skip
 def hexists(ctx: Context, argv: Argv) -> Reply:
@@ -194,7 +194,7 @@ def hexists(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "HSTRLEN", arity=3, flags="readonly fast", keys=(1, 1, 1), group="hash", since="3.2.0",
-    summary="How many bytes a field of a hash holds.",
+    summary="Get the length of a hash field's value in bytes.",
     syntax="key field",
 )  # fmt: skip
 def hstrlen(ctx: Context, argv: Argv) -> Reply:
@@ -203,7 +203,7 @@ def hstrlen(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "HRANDFIELD", arity=-2, flags="readonly", keys=(1, 1, 1), group="hash", since="6.2.0",
-    summary="A field of a hash at random; count different ones, or -count that may repeat.",
+    summary="Get random fields of a hash. A positive count returns distinct fields; a negative count allows repeats.",
     syntax="key [count [WITHVALUES]]",
     complexity="O(N + M) for M draws from N fields",
 )  # fmt: skip
@@ -226,9 +226,9 @@ def hrandfield(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "HSCAN", arity=-3, flags="readonly", keys=(1, 1, 1), group="hash", since="2.8.0",
-    summary="Walk over a hash: the next cursor, and some fields with what they hold; 0 begins and ends.",
+    summary="Iterate over the fields and values of a hash. Cursor 0 starts and ends the iteration.",
     syntax="key cursor [MATCH pattern] [COUNT count]",
-    complexity="O(N) a call and O(N) a whole walk, for N fields",
+    complexity="O(N) per call and O(N) for a full iteration, for N fields",
 )  # fmt: skip
 def hscan(ctx: Context, argv: Argv) -> Reply:
     cursor = parse_cursor(argv[2])

@@ -1,4 +1,7 @@
-"""Counting different elements in 12 KiB: https://redis.io/docs/latest/commands/?group=hyperloglog, version 7.0."""
+"""HyperLogLog commands, which estimate the number of distinct elements in 12 KiB.
+
+Source: https://redis.io/docs/latest/commands/?group=hyperloglog, version 7.0.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,13 @@ from raftkv.store import hyperloglog
 from raftkv.store.hyperloglog import Sketch
 
 _TESTED: Final = 5000
-"""Elements that PFSELFTEST counts,"""
+"""The number of elements that PFSELFTEST counts."""
 _TESTED_ERROR_MAX: Final = 0.05
-"""and how wrong it may be."""
+"""The largest relative error that PFSELFTEST accepts."""
 
 
 def _sketch(ctx: Context, key: bytes) -> bytes | None:
-    """What is at a key; None if there is nothing. Raises CommandError when it is no HyperLogLog."""
+    """Return the HyperLogLog at a key, or None if the key is missing. Raises CommandError for any other value."""
     value: bytes | None = ctx.db.typed(key, bytes)
     if value is not None and not hyperloglog.is_valid(value):
         raise CommandError("Key is not a valid HyperLogLog string value.", code="WRONGTYPE")
@@ -25,7 +28,7 @@ def _sketch(ctx: Context, key: bytes) -> bytes | None:
 
 
 def _merged(ctx: Context, keys: list[bytes]) -> tuple[bytes, bool]:
-    """The registers of all together, and whether any of them is dense."""
+    """Return the merged registers of the HyperLogLogs at ``keys``, and whether any of them is dense."""
     found, dense = bytes(hyperloglog.REGISTERS), False
     for key in keys:
         value = _sketch(ctx, key)
@@ -38,7 +41,7 @@ def _merged(ctx: Context, keys: list[bytes]) -> tuple[bytes, bool]:
 @command(
     "PFADD", arity=-2, flags="write denyoom fast", keys=(1, 1, 1), group="hyperloglog", since="2.8.9", version=2,
     syntax="key [element [element ...]]", complexity="O(N) for N elements",
-    summary="Add elements to a HyperLogLog; 1 if its count may have changed, or it is new.",
+    summary="Add elements to a HyperLogLog. Returns 1 if it was created or its estimate may have changed.",
 )  # fmt: skip
 def pfadd(ctx: Context, argv: Argv) -> Reply:
     value = _sketch(ctx, argv[1])
@@ -51,7 +54,7 @@ def pfadd(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "PFCOUNT", arity=-2, flags="readonly", keys=(1, -1, 1), group="hyperloglog", since="2.8.9", version=2, syntax="key [key ...]",
-    complexity="O(N) for N keys", summary="About how many different elements were added, to any of the keys.",
+    complexity="O(N) for N keys", summary="Estimate the number of distinct elements in the union of HyperLogLogs.",
 )  # fmt: skip
 def pfcount(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 2:
@@ -63,19 +66,19 @@ def pfcount(ctx: Context, argv: Argv) -> Reply:
 @command(
     "PFMERGE", arity=-2, flags="write denyoom", keys=(1, -1, 1), group="hyperloglog", since="2.8.9", version=2,
     syntax="destkey [sourcekey [sourcekey ...]]", complexity="O(N) for N keys",
-    summary="Let a HyperLogLog count what was added to any of these keys, itself among them.",
+    summary="Merge HyperLogLogs into the destination, keeping the destination's own elements.",
 )  # fmt: skip
 def pfmerge(ctx: Context, argv: Argv) -> Reply:
     registers, dense = _merged(ctx, argv[1:])
     sketch = Sketch(_sketch(ctx, argv[1]))
     if dense:
-        sketch.become_dense()  # as Redis does, whose bytes these are
+        sketch.become_dense()  # as Redis does, so that the stored bytes match
     sketch.raise_all(registers)
     ctx.db.replace(argv[1], sketch.finish())
     return "OK"
 
 
-# ------------------------------------------------------------------ looking inside
+# ------------------------------------------------------------------ debugging
 def _decode(value: bytes) -> bytes:
     if hyperloglog.is_dense(value):
         raise CommandError("HLL encoding is not sparse")
@@ -89,7 +92,7 @@ def _decode(value: bytes) -> bytes:
 @command(
     "PFDEBUG", arity=3, flags="write denyoom admin", keys=(2, 2, 1), group="hyperloglog", since="2.8.9", version=2,
     syntax="(DECODE | ENCODING | GETREG | TODENSE) key", complexity="O(1): there are 16384 registers",
-    summary="Look inside a HyperLogLog: its form, its runs, its registers. GETREG and TODENSE make it dense.",
+    summary="Inspect the encoding, runs or registers of a HyperLogLog. GETREG and TODENSE convert it to dense.",
 )  # fmt: skip
 def pfdebug(ctx: Context, argv: Argv) -> Reply:
     word, key = argv[1].upper(), argv[2]
@@ -112,7 +115,7 @@ def pfdebug(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "PFSELFTEST", arity=1, flags="admin", group="hyperloglog", since="2.8.9", version=2,
-    summary="Count elements whose number is known, in both forms; an error if the count is wrong.",
+    summary="Test the sparse and dense HyperLogLog encodings on a known set. Returns an error if the estimate is wrong.",
 )  # fmt: skip
 def pfselftest(_ctx: Context, _argv: Argv) -> Reply:
     sparse, dense = Sketch(None), Sketch(None)

@@ -1,4 +1,4 @@
-"""What Redis has for its own replication, persistence and clusters, and what there is here instead."""
+"""Unsupported Redis commands (replication, cluster management, modules) and their raftkv alternatives."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ _BY_REASON: Final = {
     _MODULES: "MODULE|LOAD MODULE|LOADEX MODULE|UNLOAD",
 }
 INSTEAD: Final = {name.replace("|", " "): reason for reason, names in _BY_REASON.items() for name in names.split()}
-"""Name, in capitals, to what an error and the documentation say of it."""
+"""Maps an upper-case command name to the advice shown in its error message and in the command reference."""
 
 
 def instead_of(*words: bytes) -> str | None:
-    """What to use in place of a command that is not there."""
+    """Return the advice for an unsupported command or subcommand, or None if there is none."""
     return INSTEAD.get(b" ".join(words).decode("utf-8", "replace").upper())

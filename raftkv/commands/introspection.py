@@ -1,8 +1,8 @@
-"""What a value looks like inside: OBJECT and MEMORY USAGE.
+"""OBJECT and MEMORY USAGE, which report how a value is stored.
 
-Encodings are those that Redis 7.0 would report by its default thresholds, because tools read them; the values
-here are Python objects. Redis' encoding also depends on a value's past (a big hash that shrank stays a hashtable, a
-string that was appended to stays raw): that is not kept here, only the present value counts.
+Values are Python objects here, but tools read the encoding, so OBJECT ENCODING reports what Redis 7.0 would use with
+its default thresholds. In Redis the encoding also depends on a value's history: a large hash that shrank stays a
+hashtable, and a string that was appended to stays raw. raftkv considers only the current value.
 https://redis.io/docs/latest/commands/object-encoding/
 """
 
@@ -37,7 +37,7 @@ def _all_short(members: Iterable[bytes]) -> bool:
 
 
 def _encoding(value: Any) -> bytes:
-    """The name that Redis 7.0 would give to how it stores ``value``."""
+    """Return the name of the encoding that Redis 7.0 would use for ``value``."""
     kind = type_name(value)
     if kind == "string":
         if is_canonical_int(value):
@@ -59,7 +59,7 @@ def _encoding(value: Any) -> bytes:
 
 @command(
     "OBJECT ENCODING", arity=3, flags="readonly", keys=(2, 2, 1), group="generic", since="2.2.3", syntax="key",
-    complexity="O(N) with N at most 512", summary="The name that Redis would give to how a value is stored.",
+    complexity="O(N) with N at most 512", summary="Get the encoding that Redis would use for a value.",
 )  # fmt: skip
 def object_encoding(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.peek(argv[2])
@@ -76,7 +76,7 @@ def object_refcount(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "OBJECT IDLETIME", arity=3, flags="readonly", keys=(2, 2, 1), group="generic", since="2.2.3", syntax="key",
-    summary="Seconds since a key was used; 0 without a limit or policy of memory, and as a part of a write.",
+    summary="Get the seconds since a key was last accessed. Returns 0 inside a write, or if no memory limit or eviction policy is set.",
 )  # fmt: skip
 def object_idletime(ctx: Context, argv: Argv) -> Reply:
     if argv[2] not in ctx.db:
@@ -91,7 +91,7 @@ def object_idletime(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "OBJECT FREQ", arity=3, flags="readonly", keys=(2, 2, 1), group="generic", since="4.0.0", syntax="key",
-    summary="The logarithmic counter of the uses of a key, under an LFU policy; refused as a part of a write.",
+    summary="Get a key's logarithmic access counter. Requires an LFU policy, and fails inside a write.",
 )  # fmt: skip
 def object_freq(ctx: Context, argv: Argv) -> Reply:
     if argv[2] not in ctx.db:
@@ -104,13 +104,13 @@ def object_freq(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "OBJECT HELP", arity=2, flags="", group="generic", since="6.2.0",
-    summary="What the sub-commands of OBJECT are.",
+    summary="List the OBJECT subcommands.",
 )  # fmt: skip
 def object_help(ctx: Context, _argv: Argv) -> Reply:
     if ctx.keyspace.local:
         frequency = "The logarithmic counter of its uses, under an LFU policy."
         idle = "Seconds since it was used, under a limit or policy of memory."
-    else:  # true of a log entry, whose replies must never change
+    else:  # applying a log entry: these replies must never change
         frequency = "Refused: access frequency is not tracked."
         idle = "Always 0: reads leave no trace in the replicated state."
     return [
@@ -129,19 +129,19 @@ def object_help(ctx: Context, _argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ memory
-# A read answers what the key really takes on this node. A log entry cannot: a script may store the answer, which must be
-# the same on every replica and in every replay. There it is computed from lengths, by figures that never change.
+# A local read reports the key's actual size on this node. A log entry cannot, because a script may store the reply, which
+# must be identical on every replica and in every replay. Log entries use an estimate from lengths and fixed constants.
 _BYTES_OVERHEAD: Final = 33
-"""What a bytes object takes beside its content."""
+"""The size of a bytes object, excluding its content."""
 _FLOAT_BYTES: Final = 24
 _EMPTY_BYTES: Final = {"list": 760, "hash": 64, "set": 200, "zset": 200}
-"""The container itself; a deque comes with its first block."""
+"""The size of each empty container. A deque includes its first block."""
 _INDEX_BYTES: Final = {"list": 8, "hash": 45, "set": 76, "zset": 84}
-"""What a container keeps for an element beside the element: slots of dict and list, position or score."""
+"""The per-element overhead of each container: dict and list slots, plus a position or score."""
 
 
 def _parts(value: Any, kind: str) -> Iterable[bytes | float]:
-    """The Python objects that a container holds, element after element."""
+    """Iterate over the Python objects in a container, element by element."""
     return chain.from_iterable(value.items()) if kind in ("hash", "zset") else iter(value)
 
 
@@ -150,7 +150,7 @@ def _part_bytes(part: bytes | float) -> int:
 
 
 def _memory(key: bytes, value: Any, samples: int) -> int:
-    """Bytes of key and value; of the elements of a container ``samples`` are measured (0: all)."""
+    """Estimate the size of a key and its value in bytes, measuring ``samples`` elements of a container (0 for all)."""
     kind = type_name(value)
     if kind == "string":
         return _part_bytes(key) + _part_bytes(value)
@@ -168,7 +168,7 @@ def _memory(key: bytes, value: Any, samples: int) -> int:
 @command(
     "MEMORY USAGE", arity=-3, flags="readonly", keys=(2, 2, 1), group="server", since="4.0.0",
     syntax="key [SAMPLES count]", complexity="O(N) for N samples; 0 samples: all elements",
-    summary="About how many bytes a key and its value take on this node.",
+    summary="Estimate the memory that a key and its value use on this node, in bytes.",
 )  # fmt: skip
 def memory_usage(ctx: Context, argv: Argv) -> Reply:
     samples = _SAMPLES_DEFAULT if ctx.keyspace.local else _SAMPLES_IN_THE_LOG

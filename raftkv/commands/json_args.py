@@ -1,4 +1,4 @@
-"""What the JSON commands share: RedisJSON's errors, and a document with the places that a path finds in it."""
+"""Helpers shared by the JSON commands: RedisJSON-compatible errors, argument parsing and document editing."""
 
 from __future__ import annotations
 
@@ -15,42 +15,44 @@ from raftkv.errors import CommandError
 
 
 def no_key() -> CommandError:
-    """The command needs a document."""
+    """Return the error for a command that requires an existing document."""
     return CommandError("could not perform this operation on a key that doesn't exist")
 
 
 def no_path(path: Path, or_else: str = "") -> CommandError:
-    """A legacy path finds nothing, or nothing of the right type."""
+    """Return the error for a legacy path that matches nothing, or no value of the required type."""
     return CommandError(f"Path '{path.text[:128]}' does not exist" + (f" or {or_else}" if or_else else ""))
 
 
 def wrong_value(expected: str, found: Any) -> CommandError:
-    """A value is of another type."""
+    """Return the error for a JSON value of the wrong type."""
     message = f"wrong type of path value - expected {expected} but found {text.TYPE_NAMES[type(found)]}"
     return CommandError(message, code="WRONGTYPE")
 
 
 def wrong_count(argv: Argv) -> CommandError:
-    """Of arguments, where the arity cannot say it."""
+    """Return the wrong-number-of-arguments error, for rules that the declared arity cannot express."""
     return CommandError(f"wrong number of arguments for '{argv[0].decode().lower()}' command")
 
 
 def optional_path(argv: Argv, *, at: int = 2, more: int = 0) -> Path:
-    """The root, as a legacy path, if none is given. ``more`` words may follow it."""
+    """Parse the path at ``argv[at]``, which defaults to the legacy root. Up to ``more`` arguments may follow
+    the path.
+    """
     if len(argv) > at + 1 + more:
         raise wrong_count(argv)
     return path_of(argv[at] if len(argv) > at else b".")
 
 
 def written(value: Any, work: Work) -> bytes:
-    """One of any number of values in a reply: they may all be the same large one."""
+    """Serialize a value for a reply and charge for its size, since a reply may repeat one large value many times."""
     found = text.write(value)
     work.spend(2 + len(found) // BYTES_A_STEP)
     return found
 
 
 def admit(values: Sequence[bytes], depths: Sequence[int], work: Work) -> None:
-    """Raises CommandError unless copies of these texts may be put at each of these depths."""
+    """Raise CommandError if inserting these JSON texts at each of ``depths`` would exceed the work or nesting limit."""
     if depths:
         work.spend((len(depths) - 1) * (4 + sum(map(len, values)) // 2))
         deepest = max(depths)
@@ -59,12 +61,12 @@ def admit(values: Sequence[bytes], depths: Sequence[int], work: Work) -> None:
 
 
 def replacing(place: Place, value: Any) -> Edit:
-    """The edit that puts this there."""
+    """Return the edit that replaces the value at a location."""
     return Edit(place.holder, place.step, value, place.depth)
 
 
 class Opened:
-    """The document at a key, about to be changed. Raises CommandError if there is none."""
+    """Edits the document at a key. The constructor raises CommandError if the key does not exist."""
 
     __slots__ = ("_db", "_document", "_key", "box")
 
@@ -77,7 +79,7 @@ class Opened:
         self.box = self._document.open()
 
     def apply(self, edits: Sequence[Edit]) -> None:
-        """Without any, the key is not touched."""
+        """Apply the edits and mark the key as modified. An empty sequence leaves the key untouched."""
         if edits:
             self._document.apply(self.box, edits)
             self._db.touch(self._key)

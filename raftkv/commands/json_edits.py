@@ -1,7 +1,7 @@
-"""Changing the numbers, strings, booleans and arrays in JSON documents.
+"""JSON commands that modify numbers, strings, booleans and arrays.
 
-Each command answers for every place that its path finds, with nil where a value is of another type. For a legacy path it
-changes them all, too, and answers for the last. https://redis.io/docs/latest/commands/?group=json
+Each command returns one result per path match, with nil for values of the wrong type. With a legacy path, a command
+also modifies every match but returns only the last result. https://redis.io/docs/latest/commands/?group=json
 """
 
 from __future__ import annotations
@@ -28,14 +28,17 @@ Planned: TypeAlias = tuple[Reply, list[Edit]]
 _OR_ELSE: Final[dict[type, str]] = {
     int: "does not contains a number", str: "not a string", bool: "not a bool", list: "not an array",
 }  # fmt: skip
-"""In RedisJSON's words."""
+"""The ending of RedisJSON's missing-path error for each expected type, copied verbatim."""
 
 
 def _change(
     ctx: Context, key: bytes, path: Path, kinds: tuple[type, ...], plan: Callable[[Place, Work], Planned],
     adds: Sequence[bytes] = (),
 ) -> Reply:  # fmt: skip
-    """Plan for each value of these ``kinds``, then apply it all. ``adds``: the texts that go into each."""
+    """Plan edits for each matched value whose type is in ``kinds``, then apply them all.
+
+    ``adds`` lists the JSON texts that will be inserted into each value.
+    """
     opened, work = Opened(ctx, key), Work()
     places = path.find(opened.box, work)
     fitting = {one.identity: one for one in places if type(one.value) in kinds}
@@ -72,7 +75,7 @@ def _calculate(ctx: Context, argv: Argv, operation: Callable[[Any, Any], Any]) -
 
 @command(
     "JSON.NUMINCRBY", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key path value",
-    summary="Add to numbers; what they are then.",
+    summary="Increment the numbers at a path. Returns the new values.",
 )  # fmt: skip
 def json_numincrby(ctx: Context, argv: Argv) -> Reply:
     return _calculate(ctx, argv, operator.add)
@@ -80,7 +83,7 @@ def json_numincrby(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.NUMMULTBY", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key path value",
-    summary="Multiply numbers; what they are then.",
+    summary="Multiply the numbers at a path. Returns the new values.",
 )  # fmt: skip
 def json_nummultby(ctx: Context, argv: Argv) -> Reply:
     return _calculate(ctx, argv, operator.mul)
@@ -89,7 +92,7 @@ def json_nummultby(ctx: Context, argv: Argv) -> Reply:
 @command(
     "JSON.STRAPPEND", arity=-3, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
     syntax="key [path] value", complexity="O(N) for N bytes",
-    summary="Append a JSON string, in its quotes, to strings; their lengths in bytes.",
+    summary="Append a quoted JSON string to the strings at a path. Returns the new lengths in bytes.",
 )  # fmt: skip
 def json_strappend(ctx: Context, argv: Argv) -> Reply:
     path, tail = optional_path(argv[:-1]), text.parse(argv[-1])
@@ -105,7 +108,7 @@ def json_strappend(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.TOGGLE", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    summary="Turn true into false and false into true; what they are then.",
+    summary="Toggle the booleans at a path. Returns the new values.",
 )  # fmt: skip
 def json_toggle(ctx: Context, argv: Argv) -> Reply:
     path = optional_path(argv)
@@ -137,7 +140,7 @@ def _insert(ctx: Context, argv: Argv, index: int | None, texts: list[bytes]) -> 
 
 @command(
     "JSON.ARRAPPEND", arity=-4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
-    syntax="key path value [value ...]", complexity="O(N) for N new values", summary="Append to arrays; their lengths.",
+    syntax="key path value [value ...]", complexity="O(N) for N new values", summary="Append values to the arrays at a path. Returns the new lengths.",
 )  # fmt: skip
 def json_arrappend(ctx: Context, argv: Argv) -> Reply:
     return _insert(ctx, argv, None, argv[3:])
@@ -146,7 +149,7 @@ def json_arrappend(ctx: Context, argv: Argv) -> Reply:
 @command(
     "JSON.ARRINSERT", arity=-5, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
     syntax="key path index value [value ...]", complexity="O(N) for N elements",
-    summary="Insert into arrays before a position; their lengths.",
+    summary="Insert values before an index in the arrays at a path. Returns the new lengths.",
 )  # fmt: skip
 def json_arrinsert(ctx: Context, argv: Argv) -> Reply:
     return _insert(ctx, argv, parse_int(argv[3]), argv[4:])
@@ -154,7 +157,7 @@ def json_arrinsert(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.ARRPOP", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path [index]]",
-    complexity="O(N) for N elements behind it", summary="Take the last element of arrays, or that nearest to a position.",
+    complexity="O(N) for N elements after the index", summary="Remove and return the last element of each array at a path, or the element nearest to an index.",
 )  # fmt: skip
 def json_arrpop(ctx: Context, argv: Argv) -> Reply:
     path, index = optional_path(argv, more=1), parse_int(argv[3]) if len(argv) > 3 else -1
@@ -171,7 +174,7 @@ def json_arrpop(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.ARRTRIM", arity=5, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key path start stop",
-    complexity="O(N) for N elements", summary="Keep only the elements from start to stop, both included; the lengths.",
+    complexity="O(N) for N elements", summary="Trim the arrays at a path to an inclusive range. Returns the new lengths.",
 )  # fmt: skip
 def json_arrtrim(ctx: Context, argv: Argv) -> Reply:
     start, stop = parse_int(argv[3]), parse_int(argv[4])

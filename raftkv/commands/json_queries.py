@@ -1,4 +1,6 @@
-"""Indexes over JSON documents, and queries. These commands name no keys, and may show any of the database."""
+"""Secondary indexes and queries over JSON documents. These commands take no keys and can return any key of the
+database.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +19,14 @@ from raftkv.protocol.replies import Reply
 
 
 def _collections(ctx: Context) -> Collections:
-    ctx.db.get(b"")  # raises if its keys are elsewhere
+    ctx.db.get(b"")  # raises if this is only a placeholder for an eventual database
     return ctx.db.collections or Collections()
 
 
 @command(
     "JSON.INDEX ADD", arity=-4, flags="write denyoom", group="json", since="raftkv 0.1.0", version=3,
     syntax="collection path [PREFIX prefix]", complexity="O(N log N) for N keys of the database",
-    summary="Index a path in the documents whose keys begin with the collection's name and a colon, or with prefix; 1 if new.",
+    summary="Index a path in the documents whose keys start with the prefix (by default the collection name and a colon). Returns 1 if the index is new.",
 )  # fmt: skip
 def json_index_add(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 4 and (len(argv) != 6 or argv[4].upper() != b"PREFIX"):
@@ -39,7 +41,7 @@ def json_index_add(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.INDEX DEL", arity=-3, flags="write", group="json", since="raftkv 0.1.0", version=3, syntax="collection [path]",
-    complexity="O(N) for N entries", summary="Remove one index of a collection, or all; how many. The documents stay.",
+    complexity="O(N) for N entries", summary="Drop one or all indexes of a collection, keeping the documents. Returns the number dropped.",
 )  # fmt: skip
 def json_index_del(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 4:
@@ -53,7 +55,7 @@ def json_index_del(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.INDEX LIST", arity=-2, flags="readonly", group="json", since="raftkv 0.1.0", version=3, syntax="[collection]",
-    complexity="O(N) for N indexes", summary="The indexes of the database or of a collection, and how large they are.",
+    complexity="O(N) for N indexes", summary="List the indexes of the database or of one collection, with their sizes.",
 )  # fmt: skip
 def json_index_list(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 3:
@@ -70,7 +72,7 @@ def json_index_list(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.INDEX HELP", arity=2, flags="", group="json", since="raftkv 0.1.0", version=3,
-    summary="What the sub-commands of JSON.INDEX are.",
+    summary="List the JSON.INDEX subcommands.",
 )  # fmt: skip
 def json_index_help(_ctx: Context, _argv: Argv) -> Reply:
     return [
@@ -117,7 +119,7 @@ def _parse_find(options: Argv) -> _Wishes:
     "JSON.FIND", arity=-3, flags="readonly", group="json", since="raftkv 0.1.0", version=3,
     syntax="collection query [LIMIT count] [AFTER last] [RETURN path | NOCONTENT | COUNT | EXPLAIN]",
     complexity="O(log N + M) for M entries of an index, else O(N) for N documents",
-    summary="The keys and documents of a collection for which a condition holds, in the order of their keys.",
+    summary="Find the documents of a collection that match a condition. Returns keys and documents in key order.",
 )  # fmt: skip
 def json_find(ctx: Context, argv: Argv) -> Reply:
     test, wishes, work = condition_of(argv[2]), _parse_find(argv[3:]), Work()
@@ -128,7 +130,7 @@ def json_find(ctx: Context, argv: Argv) -> Reply:
     found, examined = {}, 0
     for key in candidates(collection, ranges, wishes.after, wishes.limit, work):
         document = ctx.db.get(key)
-        if document is None:  # it has expired, and is not removed yet
+        if document is None:  # expired but not yet removed
             work.spend(1)
             continue
         work.spend(2 + document.parsed_bytes // BYTES_A_STEP)

@@ -1,4 +1,4 @@
-"""Reading JSON documents. What a missing key or path answers differs from command to command, as it does in RedisJSON.
+"""JSON commands that read documents. As in RedisJSON, the reply for a missing key or path varies by command.
 
 https://redis.io/docs/latest/commands/?group=json
 """
@@ -21,7 +21,7 @@ _LAYOUT: Final = {b"INDENT": "indent", b"NEWLINE": "newline", b"SPACE": "space"}
 
 
 def _values(ctx: Context, key: bytes, path: Path, work: Work) -> list[Any] | None:
-    """What the path finds, of a legacy path the first only; None if there is no such key."""
+    """Return the values that a path matches (only the first for a legacy path), or None if the key does not exist."""
     document = ctx.db.typed(key, Document)
     if document is None:
         return None
@@ -53,11 +53,11 @@ def _as_array(values: list[Any], work: Work) -> bytes:
 
 
 def text_at(document: Document, path: Path, work: Work) -> bytes | None:
-    """What JSON.GET answers for one path; None if a legacy one finds nothing."""
+    """Return the JSON.GET reply for one path, or None if a legacy path matches nothing."""
     if not path.segments:
         work.spend(1)
         whole = document.text()
-        work.left -= len(whole) // BYTES_A_STEP  # paid by whatever comes next: one document can be read, however large
+        work.left -= len(whole) // BYTES_A_STEP  # checked by the next charge, so a single document of any size can be read
         return whole if path.legacy else b"[%b]" % whole
     work.spend(document.parsed_bytes // BYTES_A_STEP)
     places = path.find(document.open(), work)
@@ -67,7 +67,7 @@ def text_at(document: Document, path: Path, work: Work) -> bytes | None:
 
 
 def _parse_get(argv: Argv) -> tuple[dict[str, bytes], list[bytes]]:
-    """(layout, paths)."""
+    """Parse the arguments of JSON.GET into (layout options, paths)."""
     layout, paths, words = {}, [], iter(argv[2:])
     for word in words:
         name = word.upper()
@@ -76,7 +76,7 @@ def _parse_get(argv: Argv) -> tuple[dict[str, bytes], list[bytes]]:
             if value is None:
                 raise syntax_error()
             layout[_LAYOUT[name]] = value
-        elif name != b"NOESCAPE":  # of RedisJSON 1: nothing is escaped that need not be
+        elif name != b"NOESCAPE":  # a RedisJSON 1 option; ignored, since only required characters are escaped
             paths.append(word)
     return layout, paths or [b"."]
 
@@ -84,7 +84,7 @@ def _parse_get(argv: Argv) -> tuple[dict[str, bytes], list[bytes]]:
 @command(
     "JSON.GET", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, complexity="O(N) for N values",
     syntax="key [INDENT indent] [NEWLINE newline] [SPACE space] [path [path ...]]",
-    summary="A document, or what paths find in it, as JSON text.",
+    summary="Get a document, or the values at one or more paths, as JSON text.",
 )  # fmt: skip
 def json_get(ctx: Context, argv: Argv) -> Reply:
     work = Work()
@@ -111,7 +111,7 @@ def json_get(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.MGET", arity=-3, flags="readonly", keys=(1, -2, 1), group="json", since="8.0.0", version=3, syntax="key [key ...] path",
-    complexity="O(N) for N values", summary="What a path finds in each of several documents; nil where there is none.",
+    complexity="O(N) for N values", summary="Get the values at a path from several documents, with nil for each missing one.",
 )  # fmt: skip
 def json_mget(ctx: Context, argv: Argv) -> Reply:
     path, work = path_of(argv[-1]), Work()
@@ -119,7 +119,7 @@ def json_mget(ctx: Context, argv: Argv) -> Reply:
 
 
 def as_number(number: float | None) -> Reply:
-    """The integers of RESP have 64 bits and a sign."""
+    """Convert a JSON number to a reply. RESP integers are signed 64-bit, so larger integers become floats."""
     return float(number) if number is not None and number > INT64_MAX else number
 
 
@@ -138,7 +138,7 @@ def _as_resp(value: Any, work: Work) -> Reply:
 
 @command(
     "JSON.RESP", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    complexity="O(N) for N values", summary="Values as nested replies, in which [ begins an array and { an object.",
+    complexity="O(N) for N values", summary="Get JSON values as nested RESP arrays, in which [ marks an array and { marks an object.",
 )  # fmt: skip
 def json_resp(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(argv), Work()
@@ -146,10 +146,10 @@ def json_resp(ctx: Context, argv: Argv) -> Reply:
     return None if values is None else _shaped(path, [_as_resp(one, work) for one in values])
 
 
-# ------------------------------------------------------------------ about values
+# ------------------------------------------------------------------ types and lengths
 @command(
     "JSON.TYPE", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    summary="The types of values: object, array, string, integer, number, boolean or null.",
+    summary="Get the types of the values at a path: object, array, string, integer, number, boolean or null.",
 )  # fmt: skip
 def json_type(ctx: Context, argv: Argv) -> Reply:
     path = optional_path(argv)
@@ -168,7 +168,7 @@ def _without_key(path: Path) -> Reply:
 
 @command(
     "JSON.STRLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    complexity="O(N) for N bytes", summary="The lengths of strings, in bytes of UTF-8.",
+    complexity="O(N) for N bytes", summary="Get the lengths of the strings at a path, in UTF-8 bytes.",
 )  # fmt: skip
 def json_strlen(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(argv), Work()
@@ -181,7 +181,7 @@ def json_strlen(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.ARRLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    summary="The lengths of arrays.",
+    summary="Get the lengths of the arrays at a path.",
 )  # fmt: skip
 def json_arrlen(ctx: Context, argv: Argv) -> Reply:
     path = optional_path(argv)
@@ -193,7 +193,7 @@ def json_arrlen(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.OBJLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    summary="How many members objects have.",
+    summary="Get the number of members in the objects at a path.",
 )  # fmt: skip
 def json_objlen(ctx: Context, argv: Argv) -> Reply:
     path = optional_path(argv)
@@ -208,7 +208,7 @@ def json_objlen(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.OBJKEYS", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    complexity="O(N) for N members", summary="The names in objects, in the order in which they came.",
+    complexity="O(N) for N members", summary="Get the member names of the objects at a path, in insertion order.",
 )  # fmt: skip
 def json_objkeys(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(argv), Work()
@@ -222,7 +222,7 @@ def json_objkeys(ctx: Context, argv: Argv) -> Reply:
 @command(
     "JSON.ARRINDEX", arity=-4, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
     syntax="key path value [start [stop]]", complexity="O(N) for N elements",
-    summary="Where a value first stands in arrays, or -1. stop is excluded; 0 is the end.",
+    summary="Find the first index of a value in the arrays at a path, or -1. stop is exclusive, and 0 means the end.",
 )  # fmt: skip
 def json_arrindex(ctx: Context, argv: Argv) -> Reply:
     path, wanted, work = optional_path(argv, more=3), text.parse(argv[3]), Work()
@@ -242,7 +242,7 @@ def json_arrindex(ctx: Context, argv: Argv) -> Reply:
 @command(
     "JSON.DEBUG MEMORY", arity=-3, flags="readonly", keys=(2, 2, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
     complexity="O(1) for a document, O(N) for N values of a part",
-    summary="About how many bytes a document takes, or its parts would as documents of their own.",
+    summary="Estimate the memory in bytes of a document, or of each value at a path if stored as its own document.",
 )  # fmt: skip
 def json_debug_memory(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(argv, at=3), Work()
@@ -258,7 +258,7 @@ def json_debug_memory(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.DEBUG HELP", arity=2, flags="readonly", group="json", since="8.0.0", version=3,
-    summary="What the sub-commands of JSON.DEBUG are.",
+    summary="List the JSON.DEBUG subcommands.",
 )  # fmt: skip
 def json_debug_help(_ctx: Context, _argv: Argv) -> Reply:
     return [

@@ -1,6 +1,6 @@
-"""Setting, merging and removing values of any type in JSON documents.
+"""JSON commands that set, merge and delete values of any type.
 
-https://redis.io/docs/latest/commands/?group=json; JSON.MERGE is RFC 7396.
+https://redis.io/docs/latest/commands/?group=json; JSON.MERGE follows RFC 7396.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
 
 _MOVES_A_STEP: Final = 4096
-"""Elements that move up in an array."""
+"""The number of array elements that a deletion can shift for one step of work."""
 
 
 class _Setting(NamedTuple):
-    """A value, and where it is to go."""
+    """A JSON value together with the key and path to write it to."""
 
     key: bytes
     path: Path
@@ -33,7 +33,10 @@ class _Setting(NamedTuple):
     value: Any
 
     def edits(self, box: list[Any], work: Work, only: bytes = b"") -> list[Edit]:
-        """At all that the path finds; if that is nothing, as a new member of an object. ``only``: NX or XX."""
+        """Return edits that replace every match of the path, or that add an object member if nothing matches.
+
+        ``only`` is the NX or XX condition, if any.
+        """
         places = outermost(self.path.find(box, work), work)
         if only == (b"NX" if places else b"XX"):
             return []
@@ -57,7 +60,7 @@ def _not_at_the_root() -> CommandError:
 
 
 def _set(ctx: Context, setting: _Setting, work: Work, only: bytes = b"") -> bool:
-    """Whether anything was set. The key keeps its time to live."""
+    """Perform one assignment, keeping the key's TTL. Return whether anything was set."""
     exists = ctx.db.typed(setting.key, Document) is not None
     if exists and setting.path.segments:
         opened = Opened(ctx, setting.key)
@@ -76,7 +79,7 @@ def _set(ctx: Context, setting: _Setting, work: Work, only: bytes = b"") -> bool
 @command(
     "JSON.SET", arity=-4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
     syntax="key path value [NX | XX]", complexity="O(N) for N values, old and new",
-    summary="Store a document, replace values in it, or add a member to an object; nil if nothing was set.",
+    summary="Create a document, replace the values at a path, or add an object member. Returns nil if nothing was set.",
 )  # fmt: skip
 def json_set(ctx: Context, argv: Argv) -> Reply:
     options = [word.upper() for word in argv[4:]]
@@ -89,7 +92,10 @@ def json_set(ctx: Context, argv: Argv) -> Reply:
 
 
 def _rehearse(ctx: Context, settings: list[_Setting], work: Work) -> None:
-    """Raise what setting one after the other would. Each sees those before it, so they are made and taken back."""
+    """Raise any error that performing the assignments in order would raise.
+
+    Each assignment depends on the earlier ones, so they are applied temporarily and then rolled back.
+    """
     boxes: dict[bytes, list[Any]] = {}
     last = {one.key: one for one in settings}
     made: list[tuple[Edit, Any]] = []
@@ -114,7 +120,7 @@ def _rehearse(ctx: Context, settings: list[_Setting], work: Work) -> None:
 @command(
     "JSON.MSET", arity=-4, flags="write denyoom", keys=(1, -1, 3), group="json", since="8.0.0", version=3,
     syntax="key path value [key path value ...]", complexity="O(N) for N values, old and new",
-    summary="Several JSON.SET in their order: all of them, or none.",
+    summary="Perform several JSON.SET operations in order, all or nothing.",
 )  # fmt: skip
 def json_mset(ctx: Context, argv: Argv) -> Reply:
     if len(argv) % 3 != 1:
@@ -135,7 +141,7 @@ def _without_nulls(patch: Any) -> Any:
 
 
 def _merging(at: Edit) -> Iterator[Edit]:
-    """What merges the value of an edit into what is there."""
+    """Yield the edits that merge the value of ``at`` into the existing value, as a JSON merge patch."""
     old, patch = at.present(), at.value
     if type(old) is dict and type(patch) is dict:
         for name, one in patch.items():
@@ -149,7 +155,7 @@ def _merging(at: Edit) -> Iterator[Edit]:
 @command(
     "JSON.MERGE", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key path value",
     complexity="O(N) for N values, old and new",
-    summary="Merge an object into another, member by member; null removes a member, anything else replaces it.",
+    summary="Apply a JSON merge patch (RFC 7396). A null deletes a member; other values are merged or replace it.",
 )  # fmt: skip
 def json_merge(ctx: Context, argv: Argv) -> Reply:
     setting = _Setting(argv[1], path_of(argv[2]), argv[3], text.parse(argv[3]))
@@ -164,11 +170,11 @@ def json_merge(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.FORGET", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    complexity="O(N) for N values", summary="The same as JSON.DEL.",
+    complexity="O(N) for N values", summary="Alias of JSON.DEL.",
 )  # fmt: skip
 @command(
     "JSON.DEL", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    complexity="O(N) for N values", summary="Remove values, or with the root the key; how many there were.",
+    complexity="O(N) for N values", summary="Delete the values at a path, or the whole key for the root path. Returns the number deleted.",
 )  # fmt: skip
 def json_del(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(argv), Work()
@@ -186,7 +192,7 @@ def json_del(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "JSON.CLEAR", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    complexity="O(N) for N values", summary="Empty arrays and objects, and set numbers to 0; how many were not yet.",
+    complexity="O(N) for N values", summary="Empty the arrays and objects at a path and set numbers to 0. Returns the number changed.",
 )  # fmt: skip
 def json_clear(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(argv), Work()

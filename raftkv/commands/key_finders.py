@@ -1,4 +1,4 @@
-"""Keys at places that the arguments themselves say (commands with the flag movablekeys)."""
+"""Key extraction for commands whose key positions depend on their arguments (the ``movablekeys`` flag)."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from raftkv.errors import CommandError
 
 
 def counted_keys(argv: Argv) -> list[bytes]:
-    """The keys of ``COMMAND numkeys key [key ...] ...``.
+    """Return the keys of ``COMMAND numkeys key [key ...] ...``.
 
-    Empty when ``numkeys`` is not a positive integer or fewer words follow: the command itself refuses those.
+    The result is empty if ``numkeys`` is not a positive integer or too few arguments follow. The command itself rejects
+    those cases.
     """
     try:
         count = parse_int(argv[1], low=1)
@@ -21,5 +22,5 @@ def counted_keys(argv: Argv) -> list[bytes]:
 
 
 def counted_keys_after_timeout(argv: Argv) -> list[bytes]:
-    """The keys of ``COMMAND timeout numkeys key [key ...] ...``."""
+    """Return the keys of ``COMMAND timeout numkeys key [key ...] ...``."""
     return counted_keys(argv[1:])

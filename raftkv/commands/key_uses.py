@@ -1,7 +1,7 @@
-"""How each command uses its keys, in the words that Redis has for it.
+"""Redis key specification flags, which describe how each command uses its keys.
 
-RO, RW, OW, RM say what happens to the key (it is read, changed, overwritten, removed); ``access`` that the client learns
-of its data, ``insert``, ``update`` and ``delete`` what may change in it. See
+RO, RW, OW and RM mean that the key is read, modified, overwritten or removed. ``access`` means that the reply reveals
+the key's data. ``insert``, ``update`` and ``delete`` describe how the data may change. See
 https://redis.io/docs/latest/develop/reference/key-specs/#logical-operation-flags.
 """
 
@@ -12,7 +12,7 @@ from typing import Final
 from raftkv.commands.registry import Argv, Command
 
 _READ, _WRITE = ("RO access",), ("RW access update",)
-"""What most do."""
+"""The default flags for read commands and for write commands."""
 
 _OTHERS: Final = {
     ("RO",): "EXISTS HEXISTS HLEN HSTRLEN LLEN MEMORY OBJECT SCARD SISMEMBER STRLEN TOUCH TYPE WATCH XLEN ZCARD",
@@ -41,7 +41,7 @@ _OTHERS: Final = {
     ("RW access",): "PFCOUNT PFDEBUG",
     ("RW access update variable_flags",): "BITFIELD SET",
 }
-"""The use of the first key, and of all others where that is another one."""
+"""Commands with non-default flags, grouped by the flags of the first key and, if different, of the remaining keys."""
 
 SEARCHED: Final[dict[str, list[tuple[str, tuple[str, int] | None]]]] = {
     "SORT": [("RO access", None), ("OW update", None)],
@@ -49,22 +49,23 @@ SEARCHED: Final[dict[str, list[tuple[str, tuple[str, int] | None]]]] = {
     "GEORADIUS": [("OW update", ("STORE", 6)), ("OW update", ("STOREDIST", 6))],
     "GEORADIUSBYMEMBER": [("OW update", ("STORE", 5)), ("OW update", ("STOREDIST", 5))],
 }
-"""Further keys: how they are used, and behind which word they stand, that is looked for from which place on; None: who
-wants to know it has to ask COMMAND GETKEYS."""
+"""Additional key specifications, as (flags, (keyword, index)). The key follows the keyword, which is searched for from
+that argument index on. None means that clients must use COMMAND GETKEYS to find the key.
+"""
 
 STREAMS_FROM: Final = {"XREAD": 1, "XREADGROUP": 4}
-"""Where the word STREAMS is looked for, behind which keys stand, and then as many ids."""
+"""The argument index at which the search for STREAMS starts. The keys follow STREAMS, and then one ID per key."""
 
 _BY_NAME: Final = {name: uses for uses, names in _OTHERS.items() for name in names.split()}
 
 
 def uses_of(one: Command) -> tuple[list[str], ...]:
-    """For each of a command's key specifications."""
+    """Return the flags of each of a command's key specifications."""
     return tuple(use.split() for use in _BY_NAME.get(one.parent or one.name, _WRITE if one.write else _READ))
 
 
 def uses_in(one: Command, words: Argv, keys: int) -> list[list[str]]:
-    """For each of the ``keys`` of one call: those of SET and BITFIELD depend on its words."""
+    """Return the flags of each key in one invocation. For SET and BITFIELD they depend on the arguments."""
     if one.name == "BITFIELD":
         writes = not {b"SET", b"INCRBY"}.isdisjoint(map(bytes.upper, words[2:]))
         return [["RW", "access", "update"] if writes else ["RO", "access"]]

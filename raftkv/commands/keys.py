@@ -1,6 +1,6 @@
-"""Keys of any type: existence, names, databases.
+"""Generic commands that work on keys of any type or on whole databases.
 
-Semantics and texts are those of Redis 7.0: https://redis.io/docs/latest/commands/?group=generic
+Semantics and error messages follow Redis 7.0: https://redis.io/docs/latest/commands/?group=generic
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def _delete(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "DEL", arity=-2, flags="write", keys=(1, -1, 1), group="generic", since="1.0.0", syntax="key [key ...]",
-    complexity="O(N)", summary="Remove keys, whatever they hold; how many there were.",
+    complexity="O(N)", summary="Delete keys of any type. Returns the number deleted.",
 )  # fmt: skip
 def del_(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -45,7 +45,7 @@ def del_(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "UNLINK", arity=-2, flags="write fast", keys=(1, -1, 1), group="generic", since="4.0.0", syntax="key [key ...]",
-    complexity="O(N)", summary="The same as DEL: memory is freed at once here.",
+    complexity="O(N)", summary="Alias of DEL. Memory is freed immediately.",
 )  # fmt: skip
 def unlink(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -53,7 +53,7 @@ def unlink(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "MDEL", arity=-2, flags="write", keys=(1, -1, 1), group="generic", since="raftkv 0.1.0", syntax="key [key ...]",
-    complexity="O(N)", summary="The same as DEL, by the name that kvlite and Bolt give it.",
+    complexity="O(N)", summary="Alias of DEL, for compatibility with kvlite and Bolt.",
 )  # fmt: skip
 def mdel(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -61,7 +61,7 @@ def mdel(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "DELETE", arity=-2, flags="write noscript", keys=(1, -1, 1), group="generic", since="raftkv 0.1.0", version=3,
-    syntax="key [key ...]", complexity="O(N)", summary="The same as DEL, by the name that kvlite gives it.",
+    syntax="key [key ...]", complexity="O(N)", summary="Alias of DEL, for compatibility with kvlite.",
 )  # fmt: skip
 def delete_(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -69,7 +69,7 @@ def delete_(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "EXISTS", arity=-2, flags="readonly fast", keys=(1, -1, 1), group="generic", since="1.0.0", syntax="key [key ...]",
-    complexity="O(N)", summary="How many of the keys there are; a key named twice counts twice.",
+    complexity="O(N)", summary="Count how many of the given keys exist. A key given twice counts twice.",
 )  # fmt: skip
 def exists(ctx: Context, argv: Argv) -> Reply:
     db = ctx.db
@@ -78,7 +78,7 @@ def exists(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "TOUCH", arity=-2, flags="readonly fast", keys=(1, -1, 1), group="generic", since="3.2.1", syntax="key [key ...]",
-    complexity="O(N)", summary="As EXISTS, and the keys count as used.",
+    complexity="O(N)", summary="Like EXISTS, but also mark the keys as accessed.",
 )  # fmt: skip
 def touch(ctx: Context, argv: Argv) -> Reply:
     return sum(ctx.db.get(key) is not None for key in argv[1:])
@@ -86,16 +86,16 @@ def touch(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "TYPE", arity=2, flags="readonly fast", keys=(1, 1, 1), group="generic", since="1.0.0", syntax="key",
-    summary="Which type a key has: string, list, set, zset, hash, stream or ReJSON-RL; none if it is missing.",
+    summary="Get the type of a key: string, list, set, zset, hash, stream or ReJSON-RL, or none if it does not exist.",
 )  # fmt: skip
 def type_(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.peek(argv[1])
     return "none" if value is None else type_name(value)
 
 
-# ------------------------------------------------------------------ names
+# ------------------------------------------------------------------ renaming and copying
 def _transfer(source: Database, key: bytes, target: Database, new_key: bytes) -> None:
-    """Move value and expiry; what was at the target is gone."""
+    """Move a value and its expiry time to another key, overwriting the target."""
     value, at_ms = source.get(key), source.expire_at(key)
     source.delete(key)
     target.set(new_key, value)
@@ -111,7 +111,7 @@ def _existing_source(ctx: Context, key: bytes) -> None:
 
 @command(
     "RENAME", arity=3, flags="write", keys=(1, 2, 1), group="generic", since="1.0.0", syntax="key newkey",
-    summary="Give a key another name, in place of whatever had that name.",
+    summary="Rename a key, overwriting the destination.",
 )  # fmt: skip
 def rename(ctx: Context, argv: Argv) -> Reply:
     _existing_source(ctx, argv[1])
@@ -122,7 +122,7 @@ def rename(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "RENAMENX", arity=3, flags="write fast", keys=(1, 2, 1), group="generic", since="1.0.0", syntax="key newkey",
-    summary="Give a key another name unless that is taken; 1 if it was free.",
+    summary="Rename a key only if the new name does not exist. Returns 1 if it was renamed.",
 )  # fmt: skip
 def renamenx(ctx: Context, argv: Argv) -> Reply:
     _existing_source(ctx, argv[1])
@@ -136,7 +136,7 @@ def renamenx(ctx: Context, argv: Argv) -> Reply:
     "COPY", arity=-3, flags="write denyoom", keys=(1, 2, 1), group="generic", since="6.2.0",
     syntax="source destination [DB destination-db] [REPLACE]",
     complexity="O(N) for N elements, O(1) for a string",
-    summary="Store a copy of a value under another key; 1 if done, 0 if that key is taken.",
+    summary="Copy a value to another key. Returns 1 if it was copied, 0 if the destination exists.",
 )  # fmt: skip
 def copy(ctx: Context, argv: Argv) -> Reply:
     source, target, replace = ctx.db, ctx.db, False
@@ -167,7 +167,7 @@ def copy(ctx: Context, argv: Argv) -> Reply:
 # ------------------------------------------------------------------ databases
 @command(
     "MOVE", arity=3, flags="write fast", keys=(1, 1, 1), group="generic", since="1.0.0", syntax="key db",
-    summary="Put a key into another database under the same name; 1 if done, 0 if it is taken there.",
+    summary="Move a key to another database. Returns 1 if it was moved, 0 if it already exists there.",
 )  # fmt: skip
 def move(ctx: Context, argv: Argv) -> Reply:
     key, target = argv[1], ctx.keyspace[_database_index(argv[2])]
@@ -181,8 +181,8 @@ def move(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "SWAPDB", arity=3, flags="write fast", group="server", since="4.0.0", syntax="index1 index2",
-    complexity="O(1), and the digest of both databases is computed anew",
-    summary="Let two databases change places, for all clients at once.",
+    complexity="O(1), plus recomputing the digests of both databases",
+    summary="Swap two databases atomically for all clients.",
 )  # fmt: skip
 def swapdb(ctx: Context, argv: Argv) -> Reply:
     first = parse_int(argv[1], "invalid first DB index", low=_INT32_MIN, high=_INT32_MAX)
@@ -193,21 +193,21 @@ def swapdb(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "DBSIZE", arity=1, flags="readonly fast", group="server", since="1.0.0",
-    summary="How many keys the selected database holds, due ones that are not yet removed included.",
+    summary="Count the keys in the selected database, including expired keys that have not been removed yet.",
 )  # fmt: skip
 def dbsize(ctx: Context, _argv: Argv) -> Reply:
     return ctx.db.size
 
 
 def _check_flush(argv: Argv) -> None:
-    """ASYNC and SYNC are accepted and mean the same: dropping the dicts is one step."""
+    """Validate the option of a flush. ASYNC and SYNC behave alike, because the dicts are dropped in one step."""
     if len(argv) > 2 or (len(argv) == 2 and argv[1].upper() not in (b"ASYNC", b"SYNC")):
         raise syntax_error()
 
 
 @command(
     "FLUSHDB", arity=-1, flags="write dangerous", group="server", since="1.0.0", syntax="[ASYNC | SYNC]",
-    complexity="O(N)", summary="Empty the selected database.",
+    complexity="O(N)", summary="Delete all keys of the selected database.",
 )  # fmt: skip
 def flushdb(ctx: Context, argv: Argv) -> Reply:
     _check_flush(argv)
@@ -217,7 +217,7 @@ def flushdb(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "CLEAR", arity=-1, flags="write dangerous noscript", group="server", since="raftkv 0.1.0", version=3, syntax="[ASYNC | SYNC]",
-    complexity="O(N)", summary="The same as FLUSHDB, by the name that kvlite gives it.",
+    complexity="O(N)", summary="Alias of FLUSHDB, for compatibility with kvlite.",
 )  # fmt: skip
 def clear(ctx: Context, argv: Argv) -> Reply:
     return flushdb(ctx, argv)
@@ -225,7 +225,7 @@ def clear(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "FLUSHALL", arity=-1, flags="write dangerous", group="server", since="1.0.0", syntax="[ASYNC | SYNC]",
-    complexity="O(N)", summary="Empty every database.",
+    complexity="O(N)", summary="Delete all keys of all databases.",
 )  # fmt: skip
 def flushall(ctx: Context, argv: Argv) -> Reply:
     _check_flush(argv)

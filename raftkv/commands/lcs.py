@@ -1,12 +1,12 @@
 """LCS: the longest common subsequence of two strings.
 
-Redis fills a matrix of len(a) x len(b) lengths. Filling it cell by cell would stop this node for a minute where
-Redis needs half a second, so a row is one big integer, computed with a few word-parallel operations:
-H. Hyyro, "Bit-parallel LCS-length computation revisited" (AWOCA 2004). In the vector of row i, bit j is *clear*
-where L(i, j+1) = L(i, j) + 1; L(i, j) is therefore the number of clear bits below j.
+Redis fills a len(a) x len(b) matrix of lengths. Filling it cell by cell in Python would block the node for a minute
+where Redis needs half a second. Each row is therefore one big integer, computed with a few bit-parallel operations: H.
+Hyyro, "Bit-parallel LCS-length computation revisited" (AWOCA 2004). In the vector of row i, bit j is *clear* where L(i,
+j+1) = L(i, j) + 1, so L(i, j) is the number of clear bits below j.
 
-The way back through the rows makes the choices that Redis documents by its results: a match is taken at once;
-otherwise it goes up if that is strictly longer, else left.
+The traceback breaks ties as Redis does: it takes a match immediately, and otherwise moves up if that is strictly
+longer, else left.
 https://redis.io/docs/latest/commands/lcs/
 """
 
@@ -21,14 +21,16 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 
 _CELL_BYTES: Final = 4
-"""What a cell takes in Redis, which limits the matrix to ``proto-max-bulk-len``; the limit here is the same."""
+"""The size of a matrix cell in Redis, which limits the matrix to ``proto-max-bulk-len``. The same limit
+applies here.
+"""
 _STEPS_MAX: Final = 1 << 20
-"""Bound of len(a) + len(b) unless only the length is asked for: the way back takes that many steps (a second)."""
+"""The maximum len(a) + len(b) unless LEN is given. A traceback of this many steps takes about a second."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Run:
-    """A common run of ``length`` bytes, at ``a`` and ``b``."""
+    """A common substring of ``length`` bytes that starts at offsets ``a`` and ``b`` of the two strings."""
 
     a: int
     b: int
@@ -44,7 +46,7 @@ class _Options:
 
 
 def _rows(a: bytes, b: bytes) -> list[int]:
-    """Vectors of rows 0..len(a) over the columns of ``b``."""
+    """Return the bit vectors of rows 0..len(a), with one column per byte of ``b``."""
     full = (1 << len(b)) - 1
     reversed_b = b[::-1]
     where: dict[int, int] = {}
@@ -61,14 +63,15 @@ def _rows(a: bytes, b: bytes) -> list[int]:
 
 
 def _length_before(row: int, columns: int) -> int:
-    """L(row, columns): clear bits below ``columns``."""
+    """Return L(row, columns), which is the number of clear bits below ``columns``."""
     return columns - (row & ((1 << columns) - 1)).bit_count()
 
 
 def _path(a: bytes, b: bytes, rows: list[int], *, prefer_row: bool) -> list[tuple[int, int]]:
-    """Matched positions, last first. ``a`` indexes the rows, ``b`` the columns.
+    """Trace back through the rows and return the matched positions, last first.
 
-    ``prefer_row``: on a tie the row index goes down, else the column index.
+    ``a`` indexes the rows and ``b`` the columns. A tie decrements the row index if ``prefer_row`` is set, and otherwise
+    the column index.
     """
     i, j = len(a), len(b)
     here, above = _RowCursor(rows, i, j), _RowCursor(rows, i - 1, j)
@@ -92,7 +95,7 @@ def _path(a: bytes, b: bytes, rows: list[int], *, prefer_row: bool) -> list[tupl
 
 
 class _RowCursor:
-    """A place in one row and L there; a step to the left costs O(1), because the row is read as bytes."""
+    """A column in one row, with the value of L there. Moving left is O(1) because the row is held as bytes."""
 
     __slots__ = ("_bits", "_column", "length")
 
@@ -103,7 +106,7 @@ class _RowCursor:
         self.length = _length_before(vector, column)
 
     def length_left(self) -> int:
-        """L one column to the left."""
+        """Return the value of L one column to the left."""
         at = self._column - 1
         byte = self._bits[at >> 3] if at >> 3 < len(self._bits) else 0
         return self.length if byte >> (at & 7) & 1 else self.length - 1
@@ -114,14 +117,16 @@ class _RowCursor:
 
 
 def _matches(a: bytes, b: bytes) -> list[tuple[int, int]]:
-    """Positions in (a, b), last first. The shorter string gives the rows, so that there are few big integers."""
+    """Return the matched positions in (a, b), last first. The shorter string indexes the rows, to need fewer
+    integers.
+    """
     if len(a) <= len(b):
         return _path(a, b, _rows(a, b), prefer_row=False)
     return [(i, j) for j, i in _path(b, a, _rows(b, a), prefer_row=True)]
 
 
 def _runs(matches: list[tuple[int, int]]) -> list[_Run]:
-    """Maximal runs that are contiguous in both strings, last first."""
+    """Merge matched positions into maximal runs that are contiguous in both strings, last first."""
     runs: list[_Run] = []
     for i, j in matches:
         if runs and runs[-1].a == i + 1 and runs[-1].b == j + 1:
@@ -167,7 +172,7 @@ def _operands(ctx: Context, argv: Argv) -> tuple[bytes, bytes]:
     "LCS", arity=-3, flags="readonly", keys=(1, 2, 1), group="string", since="7.0.0",
     syntax="key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]",
     complexity="O(N M / 64 + N + M) for strings of N and M bytes",
-    summary="The longest row of bytes that two strings share, gaps allowed; with LEN its length, with IDX its places.",
+    summary="Find the longest common subsequence of two strings. LEN returns its length, IDX the matching ranges.",
 )  # fmt: skip
 def lcs(ctx: Context, argv: Argv) -> Reply:
     a, b = _operands(ctx, argv)

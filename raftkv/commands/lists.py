@@ -1,7 +1,7 @@
-"""Lists: a ``collections.deque`` of elements, head on the left.
+"""List commands. A list is a ``collections.deque`` with the head on the left.
 
-Both ends are O(1); the middle is reached from the nearer end in blocks of 64, and searches run in C over the
-deque's own iterator (:func:`_matches`), so that the cost is the distance to the match and not the length.
+Both ends are O(1). The middle is reached from the nearer end in blocks of 64. Searches run in C over the deque's own
+iterator (:func:`_matches`), so their cost is the distance to the match rather than the length of the list.
 
 Source: https://redis.io/docs/latest/commands/?group=list, version 7.0.
 """
@@ -37,7 +37,7 @@ RANK_IS_ZERO: Final = (
     keys=(1, 1, 1),
     group="list",
     since="1.0.0",
-    summary="Put elements before the head of a list, one after the other; its new length.",
+    summary="Prepend elements to a list, one at a time. Returns the new length.",
     syntax="key element [element ...]",
     complexity="O(1) for each element",
 )
@@ -63,7 +63,7 @@ def lpush(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="list",
     since="1.0.0",
-    summary="Append elements to a list; its new length.",
+    summary="Append elements to a list. Returns the new length.",
     syntax="key element [element ...]",
     complexity="O(1) for each element",
 )
@@ -89,7 +89,7 @@ def rpush(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="list",
     since="2.2.0",
-    summary="LPUSH on a list that is there; 0 if none is.",
+    summary="Like LPUSH, but only if the list exists. Returns 0 otherwise.",
     syntax="key element [element ...]",
     complexity="O(1) for each element",
 )
@@ -104,7 +104,7 @@ def lpushx(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="list",
     since="2.2.0",
-    summary="RPUSH on a list that is there; 0 if none is.",
+    summary="Like RPUSH, but only if the list exists. Returns 0 otherwise.",
     syntax="key element [element ...]",
     complexity="O(1) for each element",
 )
@@ -120,7 +120,7 @@ def rpushx(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="list",
     since="1.0.0",
-    summary="Take the head of a list, or count elements from there.",
+    summary="Remove and return the first element of a list, or the first count elements.",
     syntax="key [count]",
     complexity="O(N) for N elements taken",
 )
@@ -135,7 +135,7 @@ def lpop(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="list",
     since="1.0.0",
-    summary="Take the tail of a list, or count elements from there.",
+    summary="Remove and return the last element of a list, or the last count elements.",
     syntax="key [count]",
     complexity="O(N) for N elements taken",
 )
@@ -178,7 +178,7 @@ def _take(items: Elements, count: int, *, left: bool) -> list[bytes]:
     key_finder=counted_keys,
     group="list",
     since="7.0.0",
-    summary="Take elements from the first of several keys that holds a list; that key and the elements.",
+    summary="Pop elements from the first non-empty list. Returns its key and the elements.",
     syntax="numkeys key [key ...] <LEFT | RIGHT> [COUNT count]",
     complexity="O(K + M) for K keys and M elements taken",
 )
@@ -189,7 +189,7 @@ def lmpop(ctx: Context, argv: Argv) -> Reply:
 
 
 def parse_mpop(argv: Argv) -> tuple[list[bytes], bool, int]:
-    """Keys, whether it is the head that is wanted, and how many elements."""
+    """Parse the arguments of LMPOP into (keys, whether to pop from the left, count)."""
     end = parse_int(argv[1], "numkeys should be greater than 0", low=1) + 2
     if end >= len(argv):
         raise syntax_error()
@@ -205,7 +205,7 @@ def parse_mpop(argv: Argv) -> tuple[list[bytes], bool, int]:
 
 
 def pop_first(ctx: Context, keys: list[bytes], count: int, *, left: bool) -> tuple[bytes, list[bytes]] | None:
-    """Up to ``count`` elements of the first key that holds a list, and that key; None if none does."""
+    """Pop up to ``count`` elements from the first non-empty list. Return (key, elements), or None if all are empty."""
     db = ctx.db
     for key in keys:
         items: Elements | None = db.typed(key, deque)
@@ -224,7 +224,7 @@ def pop_first(ctx: Context, keys: list[bytes], count: int, *, left: bool) -> tup
     keys=(1, 1, 1),
     group="list",
     since="1.0.0",
-    summary="How many elements a list has.",
+    summary="Get the length of a list.",
     syntax="key",
 )
 def llen(ctx: Context, argv: Argv) -> Reply:
@@ -239,9 +239,9 @@ def llen(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="list",
     since="1.0.0",
-    summary="The elements from start to stop, both included; negative: from the end.",
+    summary="Get an inclusive range of list elements. Negative indexes count from the end.",
     syntax="key start stop",
-    complexity="O(S + N) for N elements, S places from the nearer end",
+    complexity="O(S + N) for N elements, S positions from the nearer end",
 )
 def lrange(ctx: Context, argv: Argv) -> Reply:
     start, stop = parse_int(argv[2]), parse_int(argv[3])
@@ -253,14 +253,16 @@ def lrange(ctx: Context, argv: Argv) -> Reply:
 
 
 def _bounds(start: int, stop: int, length: int) -> tuple[int, int]:
-    """Redis' inclusive range, negative from the end, as a half-open one within ``0..length``; (0, 0) if empty."""
+    """Convert a Redis range (inclusive, negative from the end) to a half-open range in ``0..length``, or (0, 0) if
+    empty.
+    """
     start = max(0, start + length if start < 0 else start)
     end = min(length, (stop + length if stop < 0 else stop) + 1)
     return (start, end) if start < end else (0, 0)
 
 
 def _slice(items: Elements, start: int, end: int) -> list[bytes]:
-    """The elements at ``start..end-1``, walking from the nearer end because a deque's iterator cannot jump."""
+    """Return elements ``start..end-1``, iterating from the nearer end because a deque iterator cannot seek."""
     length = len(items)
     if start <= length - end:
         return list(islice(items, start, end))
@@ -276,7 +278,7 @@ def _slice(items: Elements, start: int, end: int) -> list[bytes]:
     keys=(1, 1, 1),
     group="list",
     since="1.0.0",
-    summary="The element at a place; negative: from the end; nil if there is none.",
+    summary="Get the list element at an index, or nil if it is out of range. Negative indexes count from the end.",
     syntax="key index",
     complexity="O(N) at a distance of N from the nearer end",
 )
@@ -295,9 +297,9 @@ def lindex(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="list",
     since="6.0.6",
-    summary="The place of an element that equals the one given, or the places of several such.",
+    summary="Find the index of a matching list element, or the indexes of several matches.",
     syntax="key element [RANK rank] [COUNT num-matches] [MAXLEN len]",
-    complexity="O(N) for N elements looked at, MAXLEN at most",
+    complexity="O(N) for N elements examined, MAXLEN at most",
 )
 def lpos(ctx: Context, argv: Argv) -> Reply:
     rank, count, maxlen = _lpos_options(argv[3:])
@@ -308,7 +310,7 @@ def lpos(ctx: Context, argv: Argv) -> Reply:
     walk: Iterable[bytes] = items if rank > 0 else reversed(items)
     if maxlen:
         walk = islice(walk, min(maxlen, length))
-    # All clipped to the length, because islice refuses numbers beyond the machine's word.
+    # Clamp to the length, because islice rejects numbers that do not fit in a machine word.
     skip = min(abs(rank) - 1, length)
     wanted = length if count == 0 else min(count or 1, length)
     offsets = islice(_matches(walk, argv[2]), skip, skip + wanted)
@@ -319,7 +321,7 @@ def lpos(ctx: Context, argv: Argv) -> Reply:
 
 
 def _lpos_options(options: list[bytes]) -> tuple[int, int | None, int]:
-    """(rank, count or None when not given, maxlen with 0 for no limit)."""
+    """Parse the options of LPOS into (rank, count or None if absent, maxlen or 0 for no limit)."""
     rank, count, maxlen = 1, None, 0
     for name, raw in zip(options[::2], options[1::2], strict=False):
         match name.upper():
@@ -341,7 +343,7 @@ def _lpos_options(options: list[bytes]) -> tuple[int, int | None, int]:
 
 
 def _matches(walk: Iterable[bytes], element: bytes) -> Iterator[int]:
-    """Offsets in ``walk`` at which ``element`` stands, ascending, compared in C and only as far as asked for."""
+    """Lazily yield the offsets of ``element`` in ``walk``, in ascending order. The comparisons run in C."""
     rest, offset = iter(walk), -1
     while True:
         try:
@@ -359,7 +361,7 @@ def _matches(walk: Iterable[bytes], element: bytes) -> Iterator[int]:
     keys=(1, 1, 1),
     group="list",
     since="1.0.0",
-    summary="Put another element at a place; negative: from the end.",
+    summary="Set the list element at an index. Negative indexes count from the end.",
     syntax="key index element",
     complexity="O(N) at a distance of N from the nearer end",
 )
@@ -382,7 +384,7 @@ def lset(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="list",
     since="1.0.0",
-    summary="Keep what stands from start to stop, both included, and drop the rest.",
+    summary="Trim a list to an inclusive range.",
     syntax="key start stop",
     complexity="O(N) for N elements dropped",
 )
@@ -410,7 +412,7 @@ def ltrim(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="list",
     since="1.0.0",
-    summary="Drop elements that equal one: the first count, the last -count, or with 0 all; how many were dropped.",
+    summary="Remove matching list elements: the first count, the last -count, or all if count is 0. Returns the number removed.",
     syntax="key count element",
     complexity="O(N) for N elements in the list",
 )
@@ -438,7 +440,7 @@ def _delete_at(items: Elements, offsets: list[int]) -> None:
     if hasattr(items, "delete_at"):  # a list of an eventual database, whose other elements must keep their identity
         items.delete_at(offsets)
         return
-    # Deleting one by one would shift the rest once for each; copying what stays is one pass.
+    # Deleting one at a time would shift the tail on every deletion. Rebuilding takes a single pass.
     old, start = list(items), 0
     items.clear()
     for offset in offsets:
@@ -454,9 +456,9 @@ def _delete_at(items: Elements, offsets: list[int]) -> None:
     keys=(1, 1, 1),
     group="list",
     since="2.2.0",
-    summary="Put an element beside the first that equals the pivot; the new length, or -1 without a pivot.",
+    summary="Insert an element before or after the first occurrence of a pivot. Returns the new length, or -1 if the pivot is not found.",
     syntax="key <BEFORE | AFTER> pivot element",
-    complexity="O(N) for a pivot N places from the head",
+    complexity="O(N) for a pivot N positions from the head",
 )
 def linsert(ctx: Context, argv: Argv) -> Reply:
     where = argv[2].upper()
@@ -482,7 +484,7 @@ def linsert(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 2, 1),
     group="list",
     since="6.2.0",
-    summary="Take an element from an end of a list and put it at an end of another, or of the same.",
+    summary="Pop an element from one end of a list and push it onto one end of the same or another list.",
     syntax="source destination <LEFT | RIGHT> <LEFT | RIGHT>",
 )
 def lmove(ctx: Context, argv: Argv) -> Reply:
@@ -497,7 +499,7 @@ def lmove(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 2, 1),
     group="list",
     since="1.2.0",
-    summary="LMOVE from the tail (RIGHT) to the head (LEFT).",
+    summary="Equivalent to LMOVE with RIGHT LEFT.",
     syntax="source destination",
 )
 def rpoplpush(ctx: Context, argv: Argv) -> Reply:
@@ -505,7 +507,7 @@ def rpoplpush(ctx: Context, argv: Argv) -> Reply:
 
 
 def is_left(raw: bytes) -> bool:
-    """LEFT, or RIGHT. Raises CommandError for anything else."""
+    """Return True for LEFT and False for RIGHT. Raises CommandError for anything else."""
     end = raw.upper()
     if end not in {b"LEFT", b"RIGHT"}:
         raise syntax_error()
@@ -513,7 +515,7 @@ def is_left(raw: bytes) -> bool:
 
 
 def move(ctx: Context, source: bytes, target: bytes, *, from_left: bool, to_left: bool) -> bytes | None:
-    """The element that went from one list to the other; None without a source."""
+    """Move one element between lists and return it. Return None if the source does not exist."""
     db = ctx.db
     items: Elements | None = db.typed(source, deque)
     if items is None:

@@ -1,9 +1,10 @@
-"""What the scripts of redis-py's Lock do, for entries of the log that name them by their digests.
+"""Equivalents of the three scripts of redis-py's Lock, for log entries that call them by SHA-1 without loading them.
 
-Before raftkv ran scripts it knew these three by themselves: a log of that time calls them, and nothing in it has loaded
-them. So EVALSHA finds them here when nobody else has. Two have other digests since redis-py 8.2.
+Before raftkv had scripting, it implemented these scripts natively. Logs from that time call them but never load them,
+so EVALSHA falls back to this table when the script cache has no match. Two of the scripts have different digests since
+redis-py 8.2.
 
-A cluster that ran that release keeps its native functions for as long as it is at version 1 (``Context.native_locks``).
+A cluster that ran that release keeps using the native functions while it is at version 1 (``Context.native_locks``).
 """
 
 from __future__ import annotations
@@ -39,13 +40,13 @@ LOCK_SCRIPTS: Final = {
 _VERSION_1_ARGUMENTS: Final = {_RELEASE: 1, _EXTEND: 3, _REACQUIRE: 2}
 """The scripts that version 1 has built in, and how many arguments each takes after its key."""
 _TTL_DIGITS_MAX: Final = 12
-"""Lua passes numbers of this size on without an exponent."""
+"""The most digits of a TTL that Lua passes on without switching to exponent notation."""
 
 
 def runs_in_version_1(argv: Argv) -> bool:
-    """Whether this is a call that version 1's built-in functions and the scripts above execute alike.
+    """Return whether the native functions of version 1 and the scripts above execute this call identically.
 
-    They differ in how they read unusual numbers and missing arguments, so only calls as redis-py makes them count.
+    They treat unusual numbers and missing arguments differently, so only calls in the form that redis-py sends qualify.
     """
     if len(argv) < 5 or argv[0].upper() != b"EVALSHA" or argv[2] != b"1":
         return False
@@ -55,12 +56,12 @@ def runs_in_version_1(argv: Argv) -> bool:
 
 
 def is_built_in(name: bytes) -> bool:
-    """Whether release 7ed8c9e knew the script with this digest."""
+    """Return whether release 7ed8c9e had a native implementation of the script with this digest."""
     return name.lower() in _VERSION_1_ARGUMENTS
 
 
 def run_natively(ctx: Context, name: bytes, keys: list[bytes], args: list[bytes]) -> int:
-    """EVALSHA as release 7ed8c9e executed it. Raises CommandError."""
+    """Execute EVALSHA exactly as release 7ed8c9e did. Raises CommandError."""
     name = name.lower()
     wanted = _VERSION_1_ARGUMENTS.get(name)
     if wanted is None:

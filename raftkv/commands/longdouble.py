@@ -1,10 +1,10 @@
-"""Arithmetic of INCRBYFLOAT and HINCRBYFLOAT: x87 80-bit floats, in integers.
+"""Emulates x87 80-bit floats with integers, for INCRBYFLOAT and HINCRBYFLOAT.
 
-Redis computes these two in C's ``long double`` and prints ``%.17Lf`` without trailing zeros, so that 0.1 + 0.2
-is 0.3 there, and not 0.30000000000000004 as with 64-bit floats. Python has no such type on every platform,
-and replicas on different platforms must agree to the last digit: so a number here is a pair of integers, rounded
-to a 64-bit significand, to nearest with ties to even, wherever the C program rounds. (The exponent's range is
-checked, its subnormal numbers are not imitated: %.17Lf prints them as 0.)
+Redis computes both commands in C's ``long double`` and prints ``%.17Lf`` without trailing zeros, so 0.1 + 0.2 gives 0.3
+rather than the 0.30000000000000004 of 64-bit floats. Python has no portable equivalent, and replicas on different
+platforms must agree to the last digit. A number here is therefore a pair of integers, rounded to a 64-bit significand
+(to nearest, ties to even) wherever the C code rounds. The exponent range is checked. Subnormal numbers are not
+emulated, because ``%.17Lf`` prints them as 0.
 """
 
 from __future__ import annotations
@@ -23,13 +23,15 @@ _EXPONENT_MIN: Final = -16445
 _TEXT_MAX: Final = 5 * 1024
 """Redis refuses longer numbers (MAX_LONG_DOUBLE_CHARS)."""
 _DECIMAL_EXPONENT_MAX: Final = 20_000
-"""Beyond it overflow or underflow is certain for any text within _TEXT_MAX: no need to compute 10**exponent."""
+"""The decimal exponent beyond which any text within _TEXT_MAX overflows or underflows, so 10**exponent is not
+computed.
+"""
 _BINARY_EXPONENT_MAX: Final = 80_000
-"""The same of hexadecimal texts."""
+"""The corresponding limit for the binary exponent of hexadecimal text."""
 _FRACTION_DIGITS: Final = 17
 _UNITS: Final = 10**_FRACTION_DIGITS
 _INT_DIGITS: Final = 4000
-"""Decimal digits converted at once: CPython refuses more than 4300, and numbers here have up to 5119."""
+"""The most decimal digits converted at once. CPython rejects more than 4300, and numbers here have up to 5119."""
 _INT_LIMIT: Final = 10**_INT_DIGITS
 
 _NOT_FINITE: Final = "increment would produce NaN or Infinity"
@@ -40,7 +42,9 @@ _INFINITY = re.compile(rb"([+-]?)inf(?:inity)?\Z", re.IGNORECASE)
 
 
 class Number(NamedTuple):
-    """``significand * 2**exponent``; the significand has a sign, and fits 64 bits but for zeros at its end."""
+    """The value ``significand * 2**exponent``. The significand is signed and fits in 64 bits, ignoring
+    trailing zeros.
+    """
 
     significand: int
     exponent: int
@@ -51,9 +55,9 @@ ZERO: Final = Number(0, 0)
 
 # -------------------------------------------------------------------- text to number
 def parse(raw: bytes, message: str = NOT_A_FLOAT) -> Number | None:
-    """The rounded number; None for infinity of either sign (no sum with it is ever stored).
+    """Parse and round a number. Return None for either infinity, since a sum involving infinity is never stored.
 
-    Raises CommandError(message) on text that is not a number, NaN, overflow and underflow to zero.
+    Raises CommandError(message) for malformed text, NaN, overflow and underflow to zero.
     """
     if len(raw) >= _TEXT_MAX:
         raise CommandError(message)
@@ -78,7 +82,7 @@ def parse(raw: bytes, message: str = NOT_A_FLOAT) -> Number | None:
 
 
 def _parse_exponent(raw: bytes, limit: int) -> int:
-    """The exponent; one beyond ``limit`` as twice the limit, which is certain to be out of range."""
+    """Parse an exponent, clamping its magnitude to ``2 * limit``, which is certainly out of range."""
     if not raw:
         return 0
     digits = raw.lstrip(b"+-0")
@@ -88,14 +92,14 @@ def _parse_exponent(raw: bytes, limit: int) -> int:
 
 
 def _parse_digits(digits: bytes) -> int:
-    """``int(digits)`` of any length within _TEXT_MAX."""
+    """Return ``int(digits)`` for any length up to _TEXT_MAX."""
     if len(digits) <= _INT_DIGITS:
         return int(digits)
     return int(digits[:-_INT_DIGITS]) * _INT_LIMIT + int(digits[-_INT_DIGITS:])
 
 
 def _checked(number: Number, message: str, *, negative: bool) -> Number:
-    """``number`` with its sign. Raises CommandError(message) when it is out of range."""
+    """Apply the sign to ``number``. Raises CommandError(message) if the number is out of range."""
     significand, exponent = number
     if not significand:
         return ZERO
@@ -107,7 +111,7 @@ def _checked(number: Number, message: str, *, negative: bool) -> Number:
 
 # -------------------------------------------------------------------- arithmetic
 def rounded(numerator: int, denominator: int) -> Number:
-    """The nearest number to the quotient of ``numerator`` (not negative) and ``denominator``, ties to even."""
+    """Return the Number nearest to ``numerator / denominator``, ties to even. The numerator must not be negative."""
     # The shift that leaves 64 or 65 bits in the quotient.
     shift = _SIGNIFICAND_BITS - numerator.bit_length() + denominator.bit_length()
     if denominator == 1 and shift > 0:
@@ -118,7 +122,7 @@ def rounded(numerator: int, denominator: int) -> Number:
         denominator <<= -shift
     quotient, rest = divmod(numerator, denominator)
     if quotient.bit_length() > _SIGNIFICAND_BITS:
-        # One bit too many: it decides, together with whether anything is left below it.
+        # One bit too many: round using that bit and the remainder below it.
         shift -= 1
         quotient, odd = quotient >> 1, quotient & 1
         quotient += odd and (rest > 0 or quotient & 1)
@@ -129,7 +133,7 @@ def rounded(numerator: int, denominator: int) -> Number:
 
 
 def add(a: Number | None, b: Number | None) -> Number:
-    """The rounded sum. Raises CommandError when it is not finite."""
+    """Return the rounded sum. Raises CommandError if the sum is not finite."""
     if a is None or b is None:
         raise CommandError(_NOT_FINITE)
     exponent = min(a.exponent, b.exponent)
@@ -142,7 +146,7 @@ def add(a: Number | None, b: Number | None) -> Number:
 
 # -------------------------------------------------------------------- number to text
 def show(number: Number) -> bytes:
-    """``%.17Lf`` without trailing zeros."""
+    """Format a number like ``%.17Lf``, without trailing zeros."""
     significand, exponent = number
     if exponent >= 0:
         whole, part = abs(significand) << exponent, 0
@@ -154,14 +158,14 @@ def show(number: Number) -> bytes:
 
 
 def _nearest(value: int, bits: int) -> int:
-    """``value / 2**bits`` rounded, ties to even."""
+    """Return ``value / 2**bits`` rounded to nearest, ties to even."""
     quotient = value >> bits
     rest, half = value - (quotient << bits), 1 << (bits - 1)
     return quotient + (rest > half or (rest == half and quotient & 1))
 
 
 def _decimal(whole: int) -> str:
-    """``str(whole)`` of up to 4933 digits."""
+    """Return ``str(whole)`` for up to 4933 digits, which exceeds CPython's conversion limit."""
     if whole < _INT_LIMIT:
         return str(whole)
     high, low = divmod(whole, _INT_LIMIT)

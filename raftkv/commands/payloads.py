@@ -1,4 +1,4 @@
-"""DUMP and RESTORE: a value as bytes that a Redis takes, too. https://redis.io/docs/latest/commands/restore/, version 7.0."""
+"""DUMP and RESTORE, using the Redis payload format. https://redis.io/docs/latest/commands/restore/, version 7.0."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _FREQ_MAX: Final = 255
 
 @command(
     "DUMP", arity=2, flags="readonly", keys=(1, 1, 1), group="generic", since="2.6.0", version=2, syntax="key",
-    complexity="O(N) for N elements", summary="A value as bytes that RESTORE takes, here or in Redis 5 and later.",
+    complexity="O(N) for N elements", summary="Serialize a value for RESTORE, in raftkv or in Redis 5 and later.",
 )  # fmt: skip
 def dump(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.get(argv[1])
@@ -29,7 +29,7 @@ def dump(ctx: Context, argv: Argv) -> Reply:
 
 
 def _parse(words: Argv) -> tuple[bool, bool]:
-    """(replace, absolute). How often or when a key was used is checked and forgotten: nobody counts that here."""
+    """Parse the options of RESTORE into (replace, absolute). IDLETIME and FREQ are validated and then ignored."""
     replace = absolute = False
     said = b""
     at = 0
@@ -53,7 +53,7 @@ def _parse(words: Argv) -> tuple[bool, bool]:
 
 
 def _stream(ctx: Context, steps: payloads.StreamSteps) -> Stream:
-    """Made aside: steps that do not fit together change nothing here."""
+    """Build a stream by replaying commands in a scratch keyspace, so that an inconsistent payload changes nothing."""
     aside, key = Keyspace(), b"stream"
     aside.now_ms = ctx.now_ms
     try:
@@ -72,8 +72,8 @@ def _stream(ctx: Context, steps: payloads.StreamSteps) -> Stream:
     "RESTORE", arity=-4, flags="write denyoom dangerous", keys=(1, 1, 1), group="generic", since="2.6.0", version=2,
     syntax="key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]",
     complexity="O(N) for N elements, O(N log N) for sorted sets",
-    summary="Store what DUMP has answered, here or in a Redis up to 7.2. ttl: milliseconds to live, 0 for ever, with ABSTTL since "
-    "1970. IDLETIME and FREQ have no effect.",
+    summary="Create a key from a DUMP payload of raftkv or Redis up to 7.2. ttl is in milliseconds (0 for no expiry), or a "
+    "Unix time with ABSTTL. IDLETIME and FREQ have no effect.",
 )  # fmt: skip
 def restore(ctx: Context, argv: Argv) -> Reply:
     key, payload = argv[1], argv[3]
@@ -101,7 +101,7 @@ def restore(ctx: Context, argv: Argv) -> Reply:
         at_ms += ctx.now_ms
     if at_ms > INT64_MAX:
         raise invalid_expire("restore")
-    if 0 < at_ms <= ctx.keyspace.now_ms:  # its time was over before it came
+    if 0 < at_ms <= ctx.keyspace.now_ms:  # already expired
         ctx.db.delete(key)
         return "OK"
     ctx.keyspace.has_streams |= isinstance(value, Stream)

@@ -1,7 +1,7 @@
-"""Random positions for RANDOMKEY, SPOP, SRANDMEMBER, HRANDFIELD and ZRANDMEMBER.
+"""Random sampling for RANDOMKEY, SPOP, SRANDMEMBER, HRANDFIELD and ZRANDMEMBER.
 
-Of the generator only ``random()`` is used, the one method whose sequence Python promises to keep, so that nodes of
-two Python versions draw the same.
+Only ``Random.random()`` is used. It is the one method whose sequence Python guarantees across versions, so nodes on
+different Python versions draw the same values.
 """
 
 from __future__ import annotations
@@ -15,21 +15,24 @@ from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError
 
 REPEATS_MAX: Final = 1 << 17
-"""Most draws with repetitions of one command. Redis has no limit and may be made to answer for ever; here the command
-may stand in a transaction, and apply must not be held up (half a second at most). Beyond: "value is out of range"."""
+"""The most draws with replacement in one command; a larger count fails with "value is out of range". Redis has no
+limit, but here the command may be part of a transaction, which must not stall apply for more than half a second.
+"""
 REPEATED_BYTES_MAX: Final = STRING_BYTES_MAX
-"""Most bytes that draws with repetitions may add up to: a few words of a command must not make a reply of terabytes."""
+"""The maximum total size of draws with replacement, so that a short command cannot produce a reply of terabytes."""
 
 
 def draw(rng: Random, below: int) -> int:
-    """A number in ``range(below)``; ``below`` is a size in memory, far under the 2**53 at which this would bend."""
+    """Return a number in ``range(below)``. ``below`` is a container size, far under the 2**53 where bias
+    would appear.
+    """
     return int(rng.random() * below)
 
 
 def parse_count(argv: Argv, option: bytes | None = None) -> tuple[int, bool]:
-    """``COMMAND key count [option]``: the count, and whether the option is there.
+    """Parse ``COMMAND key count [option]`` into the count and whether the option is present.
 
-    A negative count asks for that many draws with repetitions. Raises CommandError.
+    A negative count requests that many draws with replacement. Raises CommandError.
     """
     count = parse_int(argv[2])
     if count < -INT64_MAX:
@@ -44,9 +47,10 @@ def parse_count(argv: Argv, option: bytes | None = None) -> tuple[int, bool]:
 
 
 def positions(rng: Random, size: int, count: int) -> Sequence[int]:
-    """Positions in ``range(size)``: ``count`` distinct ones, all in order if there are no more; or ``-count`` repeated.
+    """Sample positions in ``range(size)``: ``count`` distinct positions, or ``-count`` with replacement if negative.
 
-    Raises CommandError when more than REPEATS_MAX repetitions are asked for.
+    If ``count >= size``, all positions are returned in order. Raises CommandError for more than REPEATS_MAX draws with
+    replacement.
     """
     if count >= size:
         return range(size)
@@ -58,7 +62,9 @@ def positions(rng: Random, size: int, count: int) -> Sequence[int]:
 
 
 def _distinct(rng: Random, size: int, count: int) -> list[int]:
-    """The first steps of a Fisher-Yates shuffle. Only what was swapped is kept: time and space are O(count)."""
+    """Run the first ``count`` steps of a Fisher-Yates shuffle, storing only the swaps so that time and space are
+    O(count).
+    """
     moved: dict[int, int] = {}
     picked = []
     for at in range(count):
@@ -69,6 +75,6 @@ def _distinct(rng: Random, size: int, count: int) -> list[int]:
 
 
 def check_repeated(count: int, parts: Iterable[bytes]) -> None:
-    """Raise CommandError when a negative ``count`` drew ``parts`` of more than REPEATED_BYTES_MAX in all."""
+    """Raise CommandError if ``count`` is negative and the drawn ``parts`` total more than REPEATED_BYTES_MAX."""
     if count < 0 and sum(map(len, parts)) > REPEATED_BYTES_MAX:
         raise CommandError("value is out of range")

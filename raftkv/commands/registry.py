@@ -1,6 +1,6 @@
-"""The table of commands: everything that is known of a command is declared once, here derived.
+"""The command table. Each command is declared once, and everything else about it is derived from that declaration.
 
-Arity checks, routing, key extraction, COMMAND and its sub-commands, ACL categories, completion, hints and
+Arity checks, routing, key extraction, COMMAND and its subcommands, ACL categories, completion, hints and
 ``docs/commands.md`` all read the same :class:`Command`.
 """
 
@@ -22,51 +22,55 @@ if TYPE_CHECKING:
 
 Argv: TypeAlias = list[bytes]
 Scope: TypeAlias = Literal["data", "server"]
-"""``data`` runs on the keyspace (in apply, or as a read); ``server`` runs on the node that got it."""
+"""Where a command runs: ``data`` on the keyspace (in apply or as a read), ``server`` on the node that received it."""
 
 
 class Gate(Protocol):
-    """Whoever looks at a command before it runs."""
+    """Runs commands on behalf of a script, so that each command can be checked or observed first."""
 
     def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        """Their replies; an error is one."""
+        """Run the commands and return their replies. Errors are returned as replies, not raised."""
         ...
 
 
 class Caller(Protocol):
-    """For whom a script runs, where that is somebody who may not do everything."""
+    """The ACL permissions of the user who runs a script, when that user is restricted."""
 
     def may(self, called: Command, argv: Argv) -> bool:
-        """Whether the script may call this."""
+        """Return whether the script may call this command."""
         ...
 
     def check(self, context: Context, called: Command, argv: Argv) -> None:
-        """Raise CommandError unless it may."""
+        """Raise CommandError if the script may not call this command."""
         ...
 
 
 class Monitor(Protocol):
-    """This node's clients in MONITOR."""
+    """The clients of this node that are in MONITOR mode."""
 
     @property
     def clients(self) -> Sized:
-        """Empty when there are none."""
+        """The monitoring clients, if any."""
         ...
 
     def script_called(self, database: int, argv: Argv) -> None:
-        """Show a command of a script."""
+        """Report a command called by a script to the monitoring clients."""
         ...
 
 
 Refused: TypeAlias = Callable[[bytes, str, bytes], object]
-"""Called with the caller of a script, whether a command, a key or a channel was refused to it, and which."""
+"""A callback for ACL denials in scripts. It receives the caller, the kind of object denied (command, key or channel)
+and the object's name.
+"""
 Publish: TypeAlias = Callable[[bytes, bytes, bytes], object]
-"""Called with PUBLISH or SPUBLISH, the channel and the message."""
+"""A callback that receives the command name (PUBLISH or SPUBLISH), the channel and the message."""
 
 
 @dataclass(slots=True)
 class Context:
-    """What a data command may see. Nothing in it differs between replicas."""
+    """The execution context of a data command. Everything that a command can read from it is the same on all
+    replicas.
+    """
 
     keyspace: Keyspace
     db_index: int = 0
@@ -74,21 +78,21 @@ class Context:
     """Log index of the entry being applied (the applied index, for a read)."""
     _rng: Random | None = None
     gate: Gate | None = None
-    """Runs the commands of a script, where it is not enough to call their functions."""
+    """Runs a script's commands when calling their handlers directly is not enough."""
     version: int = LATEST
     """The cluster version of the entry being applied (:mod:`raftkv.versions`)."""
 
     publish: Publish | None = None
-    """Tells subscribers what a script publishes."""
+    """Delivers the messages that a script publishes to subscribers."""
     refused: Refused | None = None
     caller: Caller | None = None
     full: bool = False
-    """Commands that may take memory are refused."""
+    """Whether the memory limit is reached, so that commands that may allocate are rejected."""
     native_locks: bool = False
-    """EVALSHA knows only the built-in functions of version 1 (:mod:`raftkv.commands.lock_scripts`)."""
+    """Whether EVALSHA supports only the native lock functions of version 1 (:mod:`raftkv.commands.lock_scripts`)."""
     monitor: Monitor | None = None
     examined: int = 0
-    """Elements that a command went over, where its reply does not show them. A script is charged for them."""
+    """The number of elements that a command examined without returning them. Scripts are charged for this work."""
 
     @property
     def db(self) -> Database:
@@ -97,12 +101,12 @@ class Context:
 
     @property
     def now_ms(self) -> int:
-        """The entry's stamp, ms since the epoch."""
+        """The timestamp of the entry being applied, in milliseconds since the epoch."""
         return self.keyspace.now_ms
 
     @property
     def rng(self) -> Random:
-        """A generator seeded by the log index: the same draws on every replica."""
+        """A random generator seeded with the log index, so that every replica draws the same values."""
         if self._rng is None:
             self._rng = Random(self.index)  # noqa: S311 -- must be reproducible, protects no secret
         return self._rng
@@ -113,27 +117,30 @@ KeyFinder: TypeAlias = Callable[[Argv], list[bytes]]
 
 @dataclass(frozen=True, slots=True)
 class Blocking:
-    """How a command waits for what is not there yet (:mod:`raftkv.machine.waiting`).
+    """Describes how a blocking command waits for data (:mod:`raftkv.machine.waiting`).
 
-    Its function never waits: it answers nil at once, and that is what a transaction or a script gets.
+    The command's handler never blocks. It returns nil immediately, which is also the reply inside a transaction or
+    script.
     """
 
     timeout_ms: Callable[[Argv], int | None]
-    """For how long it waits; 0: as long as it takes; None: not at all. Raises CommandError."""
+    """Returns the timeout in milliseconds: 0 to block forever, None not to block. Raises CommandError."""
     kind: str
-    """What it waits for, in the words of TYPE,"""
+    """The value type that the command waits for, as TYPE names it."""
     keys: KeyFinder
-    """and where."""
+    """Returns the keys to block on."""
     alone: Callable[[Argv, bytes], Argv]
-    """The same command with only one of its keys, which has something now."""
+    """Returns the command narrowed to one key that has become ready."""
     undo: Callable[[Argv, Reply], list[Argv]]
-    """From the command and its reply to commands that bring back what it took, should nobody have got it; none for one that
-    only reads. Each is run only if the one before changed something.
+    """Given the command and a reply that was never delivered, returns commands that restore the removed elements (none
+    for a read). Each command runs only if the previous one changed something.
     """
     resolve: Callable[[Context, Argv], Argv] | None = None
-    """What the command means as of now, if its words mean something else later (``$`` of XREAD)."""
+    """Pins arguments whose meaning changes over time, such as the ``$`` of XREAD, to their current values."""
     in_vain: Callable[[Argv, Any], CommandError | None] | None = None
-    """From the command and what one of its keys holds now (None: nothing) to why it waits no more, if that is so."""
+    """Given the command and the current value of one of its keys (None if missing), returns the error that should
+    unblock the client, or None to keep waiting.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,26 +148,32 @@ class Command:
     """One command, or one sub-command of a container command (``parent`` set)."""
 
     name: str
-    """Upper case: ``GETRANGE``; of a sub-command the second word only: ``INFO`` of ``CLUSTER INFO``."""
+    """The upper-case name, such as ``GETRANGE``. For a subcommand, only the second word: ``INFO`` for
+    ``CLUSTER INFO``.
+    """
     function: Callable[..., Any]
     arity: int
-    """Number of words with the name; negative: at least that many (Redis' convention)."""
+    """The number of arguments, including the name. As in Redis, a negative arity is a minimum."""
     flags: frozenset[str]
-    """Redis' flags: write readonly denyoom admin pubsub noscript blocking loading stale fast movablekeys no_auth ...
-    Clients do not see ``logged``: what a script does may have to go through the log, though it need not write."""
+    """The Redis command flags: write, readonly, denyoom, admin, pubsub, noscript, blocking, loading, stale, fast and so
+    on. The internal flag ``logged``, hidden from clients, sends a command such as EVAL through the log even if it may
+    not write.
+    """
     keys: tuple[int, int, int]
-    """First key, last key (negative: from the end), step; (0, 0, 0): no keys."""
+    """The first key index, the last key index (negative counts from the end) and the step; (0, 0, 0) if there are no
+    keys.
+    """
     group: str
-    """string list set hash sorted-set stream json generic transactions connection server cluster sentinel raft scripting"""
+    """The command group, such as string, list, sorted-set, json, generic, connection, server, raft or scripting."""
     since: str
-    """The Redis version that has it, or the raftkv version for our own."""
+    """The Redis version that introduced the command, or the raftkv version for commands that Redis lacks."""
     summary: str
     syntax: str = ""
     """Arguments after the name, in Redis' notation: ``key value [NX | XX] [GET]``."""
     complexity: str = "O(1)"
     scope: Scope = "data"
     key_finder: KeyFinder | None = None
-    """For commands whose keys stand at variable places (flag movablekeys)."""
+    """Extracts the keys of a command whose key positions vary (the ``movablekeys`` flag)."""
     blocking: Blocking | None = None
     parent: str = ""
     subcommands: dict[bytes, Command] = field(default_factory=dict)
@@ -170,23 +183,23 @@ class Command:
 
     @property
     def full_name(self) -> str:
-        """``CLUSTER INFO`` or ``GET``."""
+        """The name including the parent command, such as ``CLUSTER INFO`` or ``GET``."""
         return f"{self.parent} {self.name}" if self.parent else self.name
 
     @property
     def wire_name(self) -> str:
-        """``cluster|info`` or ``get``: how COMMAND, INFO and ACL call it."""
+        """The name as COMMAND, INFO and ACL show it, such as ``cluster|info`` or ``get``."""
         return self.full_name.lower().replace(" ", "|")
 
     def check_arity(self, argv: Sequence[bytes]) -> None:
-        """Raise Redis' arity error when ``argv`` (with the name) has a wrong number of words."""
+        """Raise the Redis arity error if ``argv``, which includes the name, has the wrong length."""
         count = len(argv)
         if (count != self.arity) if self.arity >= 0 else (count < -self.arity):
             msg = f"wrong number of arguments for '{self.wire_name}' command"
             raise CommandError(msg)
 
     def keys_of(self, argv: Argv) -> list[bytes]:
-        """The keys in ``argv``, in order."""
+        """Return the keys in ``argv``, in order."""
         if self.key_finder is not None:
             return self.key_finder(argv)
         first, last, step = self.keys
@@ -196,7 +209,7 @@ class Command:
         return argv[first : stop + 1 : step]
 
     def categories(self) -> list[str]:
-        """ACL categories without ``@``, sorted, derived from flags and group as Redis does."""
+        """Return the sorted ACL categories, without ``@``, derived from the flags and group as in Redis."""
         found = set(_CATEGORIES.get(self.parent or self.name, (_GROUP_CATEGORY.get(self.group, self.group),))) - {""}
         if "write" in self.flags:
             found.add("write")
@@ -222,7 +235,7 @@ _CATEGORIES: Final[dict[str, tuple[str, ...]]] = {
     "SWAPDB": ("keyspace", "dangerous"),
     "RAFT.WATCH": ("read",),
 }
-"""Of those whose group does not say it."""
+"""The ACL categories of commands whose categories do not follow from their group."""
 _GROUP_CATEGORY: Final = {
     "sorted-set": "sortedset",
     "generic": "keyspace",
@@ -236,7 +249,7 @@ _GROUP_CATEGORY: Final = {
 }
 
 TABLE: dict[bytes, Command] = {}
-"""Upper- and lower-case name to command; use :func:`lookup` for any other spelling."""
+"""The commands by upper-case and lower-case name. Use :func:`lookup` for mixed-case names."""
 
 
 def command(
@@ -255,8 +268,11 @@ def command(
     blocking: Blocking | None = None,
     version: int = V1,
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Declare a command. ``name`` may be two words (``"CLUSTER INFO"``): the container is then declared
-    by itself, with a function that answers an unknown sub-command. A duplicate raises at import.
+    """Return a decorator that registers a command handler.
+
+    A two-word ``name`` such as ``"CLUSTER INFO"`` registers a subcommand. Its container command is created
+    automatically, with a handler that rejects unknown subcommands. Registering a name twice raises ValueError at import
+    time.
     """
     parent, _, last = name.rpartition(" ")
 
@@ -280,12 +296,12 @@ def command(
 
 def _container(parent: str, group: str, since: str, scope: Scope, version: int, *, write: bool) -> Command:
     found = TABLE.get(parent.encode())
-    if found is not None and write and not found.write:  # who knows the first word only must take it for a write
+    if found is not None and write and not found.write:  # callers that see only the container name must assume a write
         found = TABLE[parent.upper().encode()] = TABLE[parent.lower().encode()] = replace(found, write=True)
     if found is None:
         found = Command(
             name=parent, function=_no_subcommand, arity=-2, flags=frozenset(), keys=(0, 0, 0), group=group, since=since,
-            summary=f"The commands whose first word is {parent}.", syntax="subcommand [arg ...]", scope=scope, write=write,
+            summary=f"Container for the {parent} subcommands.", syntax="subcommand [arg ...]", scope=scope, write=write,
             version=version,
         )  # fmt: skip
         TABLE[parent.upper().encode()] = TABLE[parent.lower().encode()] = found
@@ -301,9 +317,9 @@ def _no_subcommand(_context: object, argv: Argv) -> Reply:
 
 
 def lookup(argv: Argv) -> Command:
-    """The command (or sub-command) that ``argv`` names, arity checked.
+    """Return the command or subcommand that ``argv`` names, after checking its arity.
 
-    Raises CommandError with Redis' texts for an unknown command or a wrong number of arguments.
+    Raises CommandError with the Redis message for an unknown command or a wrong number of arguments.
     """
     found = TABLE.get(argv[0])
     if found is None:
@@ -315,7 +331,7 @@ def lookup(argv: Argv) -> Command:
         if sub is not None:
             found = sub
         elif found.function is _no_subcommand:
-            _no_subcommand(None, argv)  # raises: a transaction is refused when this is queued, not when it runs
+            _no_subcommand(None, argv)  # raises, so a transaction fails at queue time rather than in EXEC
     count = len(argv)
     arity = found.arity
     if (count != arity) if arity >= 0 else (count < -arity):
@@ -324,7 +340,7 @@ def lookup(argv: Argv) -> Command:
 
 
 _UNKNOWN_BYTES_MAX: Final = 128
-"""Arguments are shown until so many bytes of them stand in the error of an unknown command."""
+"""The most argument bytes that an unknown-command error quotes."""
 
 
 def _unknown(argv: Argv) -> str:
@@ -342,10 +358,10 @@ def _unknown(argv: Argv) -> str:
 
 
 def all_commands() -> list[Command]:
-    """Every top-level command once, by name."""
+    """Return each top-level command once, sorted by name."""
     return sorted({id(one): one for one in TABLE.values()}.values(), key=lambda one: one.name)
 
 
 def all_categories() -> set[str]:
-    """Those of any command."""
+    """Return the ACL categories of all commands."""
     return {name for one in all_commands() for found in (one, *one.subcommands.values()) for name in found.categories()}

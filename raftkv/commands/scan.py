@@ -1,8 +1,8 @@
-"""Finding keys: KEYS, SCAN, RANDOMKEY.
+"""KEYS, SCAN and RANDOMKEY.
 
-The cursor of SCAN is the number of the hash slot to go on with. A key never changes its slot, so every key
-that is there from the first call to the last is returned exactly once, whatever changes in between and
-whichever node answers. The price: one call returns whole slots, at least COUNT keys if there are so many.
+A SCAN cursor is the number of the next hash slot to visit. A key never changes its slot, so a key that exists
+throughout the scan is returned exactly once, whatever else changes and whichever node serves each call. The cost is
+that a call returns whole slots, so it may return more than COUNT keys.
 https://redis.io/docs/latest/commands/scan/
 """
 
@@ -24,13 +24,13 @@ from raftkv.store.slots import SLOTS
 from raftkv.versions import V4
 
 _DRAWS: Final = 100
-"""RANDOMKEY draws that hit an expired key before it looks for a live one in order."""
+"""The number of expired keys that RANDOMKEY may draw before it falls back to the first live key."""
 
 
 @command(
     "KEYS", arity=2, flags="readonly dangerous", group="generic", since="1.0.0", syntax="pattern",
     complexity="O(N) with N the number of keys",
-    summary="The keys whose names fit a pattern, all at once; SCAN does it in steps.",
+    summary="List all keys that match a pattern. SCAN does the same incrementally.",
 )  # fmt: skip
 def keys(ctx: Context, argv: Argv) -> Reply:
     pattern = argv[1]
@@ -71,8 +71,8 @@ def _parse_options(words: list[bytes]) -> _Options:
 @command(
     "SCAN", arity=-2, flags="readonly", group="generic", since="2.8.0",
     syntax="cursor [MATCH pattern] [COUNT count] [TYPE type]",
-    complexity="O(COUNT) a call, O(N) for a whole iteration",
-    summary="Walk over the database: the next cursor, and some keys; 0 begins and ends.",
+    complexity="O(COUNT) per call, O(N) for a full iteration",
+    summary="Iterate over the keys of the database. Cursor 0 starts and ends the iteration.",
 )  # fmt: skip
 def scan(ctx: Context, argv: Argv) -> Reply:
     slot = parse_cursor(argv[1])
@@ -85,7 +85,7 @@ def scan(ctx: Context, argv: Argv) -> Reply:
     while slot < SLOTS and visited < options.count:
         if db.bucket(slot):
             names = db.keys_in_slot(slot)
-            # Expired keys count too, or one call would walk through all that wait to be removed.
+            # Count expired keys too. Otherwise one call could traverse every key that is awaiting removal.
             visited += len(db.bucket(slot) if ctx.version >= V4 else names)
             found += _filtered(db, names, options)
         slot += 1
@@ -102,7 +102,7 @@ def _filtered(db: Database, names: list[bytes], options: _Options) -> list[bytes
 
 @command(
     "RANDOMKEY", arity=1, flags="readonly", group="generic", since="1.0.0", complexity="O(slots)",
-    summary="Any key of the database; nil if it is empty.",
+    summary="Get a random key, or nil if the database is empty.",
 )  # fmt: skip
 def randomkey(ctx: Context, _argv: Argv) -> Reply:
     db = ctx.db
@@ -118,6 +118,6 @@ def randomkey(ctx: Context, _argv: Argv) -> Reply:
 
 
 def _key_number(buckets: list[dict[bytes, Any]], ends: list[int], number: int) -> bytes:
-    """The key at ``number``, counted over all slots; ``ends``: how many keys there are up to each bucket's end."""
+    """Return the key at position ``number`` across all buckets. ``ends`` holds the cumulative bucket sizes."""
     at = bisect_right(ends, number)
     return next(islice(buckets[at], number - ends[at] + len(buckets[at]), None))

@@ -1,4 +1,4 @@
-"""Cursor and options of the commands that scan one container (SSCAN, HSCAN, ZSCAN).
+"""Cursor and option parsing for SSCAN, HSCAN and ZSCAN.
 
 Source: https://redis.io/docs/latest/commands/scan/
 """
@@ -17,22 +17,22 @@ from raftkv.errors import CommandError
 CURSOR_MAX: Final = 2**64 - 1
 COUNT_DEFAULT: Final = 10
 
-# Forty digits hold every 64-bit number with leading zeros to spare, and keep int() away from megabytes of them.
+# Forty digits fit any 64-bit number plus leading zeros, and keep int() from parsing megabytes of digits.
 _CURSOR: Final = re.compile(rb"(?:[+-]?[0-9]{1,40})?\Z")
 
 
 @dataclass(frozen=True, slots=True)
 class ScanOptions:
-    """What follows the cursor."""
+    """The MATCH and COUNT options of a scan."""
 
     count: int = COUNT_DEFAULT
-    """How many elements one call visits, at least 1."""
+    """The number of elements that one call visits, at least 1."""
     match: Callable[[bytes], bool] | None = None
-    """Which elements are returned of those visited; None: all."""
+    """The filter applied to visited elements, or None to return all of them."""
 
 
 def parse_cursor(raw: bytes) -> int:
-    """A cursor in ``0..CURSOR_MAX``, read as Redis does with C's strtoul: with or without sign, nothing is 0.
+    """Parse a cursor in ``0..CURSOR_MAX`` like C's strtoul in Redis: a sign is allowed and an empty string means 0.
 
     Raises CommandError("invalid cursor").
     """
@@ -45,9 +45,9 @@ def parse_cursor(raw: bytes) -> int:
 
 
 def parse_scan_options(words: list[bytes]) -> ScanOptions:
-    """``[MATCH pattern] [COUNT count]`` in any order, the last of each counts.
+    """Parse ``[MATCH pattern] [COUNT count]`` in any order. The last occurrence of an option wins.
 
-    Raises CommandError (syntax error; value is not an integer or out of range).
+    Raises CommandError for a syntax error or an invalid count.
     """
     count, match = COUNT_DEFAULT, None
     for name, raw in zip(words[::2], words[1::2], strict=False):

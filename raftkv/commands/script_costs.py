@@ -1,9 +1,9 @@
-"""What a command costs a script, in steps of about 10 ns.
+"""The cost of each command against a script's step limit, in steps of about 10 ns.
 
-The interpreter charges a fixed amount for each command, and for the size of its arguments and its reply. This module
-adds the work that those do not show, such as the keys that SCAN passes over. A cost may depend only on replicated
-state, and the numbers belong to cluster version 4: they decide where a script is stopped.
-``python -m benchmarks.scripts`` shows how well they match CPU time.
+The interpreter charges a fixed amount per command, plus the size of the arguments and the reply. This module adds work
+that those sizes do not reflect, such as the keys that SCAN skips. A cost may depend only on replicated state. The
+numbers are part of cluster version 4, because they determine where a script is stopped. ``python -m
+benchmarks.scripts`` compares them with CPU time.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ class Run:
     argv: Argv
     reply: Reply
     size_before: int
-    """The :func:`size_of` its first argument, taken as a key."""
+    """The :func:`size_of` the key in the first argument, before the command ran."""
     examined: int
-    """What it reported in :attr:`Context.examined`."""
+    """The value that the command reported in :attr:`Context.examined`."""
 
 
 Cost = Callable[[Run], int]
 PUBLISH_STEPS: Final = 500
 JSON_WORK_STEPS: Final = 150
-"""For each step that a JSON command counts (:mod:`raftkv.documents.work`)."""
+"""The script steps charged per unit of work of a JSON command (:mod:`raftkv.documents.work`)."""
 
 
 def size_of(db: Database, key: bytes) -> int:
-    """The bytes of a string or the elements of a collection. A document's weight differs between nodes, so it has none."""
+    """Return the length of a string or collection. A document counts as 0, because its size differs between nodes."""
     value = db.raw(key)
     return 0 if value is None or isinstance(value, Document) else len(value)
 
@@ -75,7 +75,7 @@ def _keys(argv: Argv) -> list[bytes]:
 
 
 def _resized(steps: int, per_unit: float) -> Cost:
-    """For commands that cost what they add to their key, or remove from it."""
+    """Return a cost function proportional to how much the command grew or shrank its key."""
     return lambda run: steps + int(per_unit * abs(size_of(run.db, run.argv[1]) - run.size_before))
 
 
@@ -95,7 +95,7 @@ def _scan_set(run: Run) -> int:
 
 
 def _string_write(run: Run) -> int:
-    """A string is changed in place, but copied when it grows."""
+    """Return the cost of a string write, which is done in place but copies the string when it grows."""
     size = size_of(run.db, run.argv[1])
     grown = size // 80 + (size - run.size_before) // 8 if size > run.size_before else 0
     return 100 * len(run.argv) + grown
@@ -118,7 +118,7 @@ def _memory_usage(run: Run) -> int:
 
 
 def _bit_search(run: Run) -> int:
-    """BITPOS stops at the first bit that matches."""
+    """Return the cost of BITPOS, which stops at the first matching bit."""
     found = isinstance(run.reply, int) and run.reply >= 0
     return min(_bit_range(run), 300 + run.reply // 32) if found else _bit_range(run)
 
@@ -129,19 +129,19 @@ def _intersection(run: Run) -> int:
 
 
 def _list_search(run: Run) -> int:
-    """LPOS stops at the first match, unless options say otherwise."""
+    """Return the cost of LPOS, which stops at the first match unless options are given."""
     found = len(run.argv) == 3 and isinstance(run.reply, int)
     return 200 + (run.reply if found else run.size_before) * 5
 
 
 def _list_range(run: Run) -> int:
-    """A list is walked from its nearer end."""
+    """Return the cost of reaching a list index from the nearer end."""
     start = abs(_number(run.argv, 2))
     return 100 + max(min(start, run.size_before - start), 0) // (1 if run.argv[0].upper() == b"LRANGE" else 16)
 
 
 def _bit_range(run: Run) -> int:
-    """BITCOUNT and BITPOS read a whole string, or a range of it."""
+    """Return the cost of scanning a string, or the requested range of it, in BITCOUNT or BITPOS."""
     at = 2 if run.argv[0].upper() == b"BITCOUNT" else 3
     first, last = _number(run.argv, at), _number(run.argv, at + 1, -1)
     length = last - first + 1 if (first < 0) == (last < 0) else run.size_before
@@ -218,6 +218,6 @@ _COSTS: Final[dict[str, Cost | None]] = {
     "RESTORE": lambda run: 2000 + sum(map(len, run.argv)) * 15,
 }
 COSTS: Final = {name.encode(): cost for names, cost in _COSTS.items() for name in names.split()}
-"""By the upper-case name of a command. None: it costs no more than the interpreter charges."""
+"""Cost functions by upper-case command name. None means no cost beyond the interpreter's own charge."""
 DEFAULT_COST: Final = _fixed(1500)
-"""Of the JSON commands, whose own count of steps is added."""
+"""The base cost of a JSON command. The work that the command meters is added to it."""

@@ -1,4 +1,4 @@
-"""What scripts and functions may do to the data, and what is kept of them between their runs."""
+"""The runtime for scripts and functions: caches compiled scripts, and checks and executes the commands they call."""
 
 from __future__ import annotations
 
@@ -22,30 +22,30 @@ from raftkv.versions import V4
 PROGRAMS_MAX: Final = 1000
 _FEW: Final = {b"%d" % count: count for count in range(10)}
 _LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
-"""Of Redis' four."""
+"""The Python log levels for the four ``redis.log`` levels."""
 _log = logging.getLogger(__name__)
 
 WRITES_REFUSED: Final = "Write commands are not allowed from read-only scripts."
 
 
 class Script(NamedTuple):
-    """A text, looked at."""
+    """A parsed script and the flags from its shebang line."""
 
     program: Program
     flags: frozenset[bytes] | None
-    """None: the script declares none, and may do everything."""
+    """The declared flags, or None if the script has no shebang line and is unrestricted."""
 
 
 def digest_of(text: bytes) -> bytes:
-    """The name that Redis gives a script."""
-    return sha1(text).hexdigest().encode()  # noqa: S324 -- a name, no protection
+    """Return the hexadecimal SHA-1 that identifies a script."""
+    return sha1(text).hexdigest().encode()  # noqa: S324 -- an identifier, not a security measure
 
 
 class ScriptRuns:
-    """Runs the scripts of one library, with the interpreter of one range of cluster versions."""
+    """Runs the scripts of one :class:`Library` with the interpreter for one range of cluster versions."""
 
     def __init__(self, *, legacy: bool) -> None:
-        """``legacy`` is for entries below cluster version 4."""
+        """Create the interpreter. ``legacy`` selects the one for log entries below cluster version 4."""
         self.legacy = legacy
         self.engine: Engine | EngineV3 = (EngineV3 if legacy else Engine)(self._call, self._may, _say)
         self._scripts: dict[bytes, Script] = {}
@@ -54,23 +54,23 @@ class ScriptRuns:
             for name, one in TABLE.items()
             if one.scope == "data" and not one.subcommands and "noscript" not in one.flags and one.group != "json"
         }
-        """By the usual spellings: one look-up for nearly all commands."""
+        """Dispatch table by upper-case and lower-case name, so that most commands need a single lookup."""
         self._ctx = Context(Keyspace())
-        """Of the script that runs."""
+        """The context of the running script."""
         self._reads = False
         self._monitor: Monitor | None = None
         self._time_us = 0
-        """What TIME answers the script that runs; 0 until it asks."""
+        """The time that TIME returns to the running script, or 0 until the script first calls TIME."""
         self._local_time_us = 0
-        """The last time given to a script outside the log."""
+        """The last time returned to a script that ran outside the log."""
         self.functions: Any = None
-        """The index that :mod:`raftkv.commands.functions` keeps of the loaded functions."""
+        """The cached index of loaded functions, maintained by :mod:`raftkv.commands.function_index`."""
 
     def _cost_of(self, name: bytes) -> Cost | None:
         return None if self.legacy else COSTS.get(name.upper(), DEFAULT_COST)
 
     def script(self, text: bytes) -> Script:
-        """What a text is. Raises CommandError when it is no script."""
+        """Compile a script, or return it from the cache. Raises CommandError if the text is not a valid script."""
         found = self._scripts.get(text)
         if found is None:
             head = head_of_script(text)
@@ -87,7 +87,9 @@ class ScriptRuns:
     def run(
         self, ctx: Context, program: Program, argv: Argv, count: int, flags: Collection[bytes] | None, *, reads: bool
     ) -> Reply:
-        """``argv`` is ``COMMAND name numkeys [key ...] [arg ...]``, of which ``count`` are keys."""
+        """Run a program and return its reply. ``argv`` is ``COMMAND name numkeys [key ...] [arg ...]`` with ``count``
+        keys.
+        """
         database, full = ctx.db_index, ctx.full
         if full and flags is not None:
             if not reads and b"allow-oom" not in flags:
@@ -101,7 +103,7 @@ class ScriptRuns:
             ctx.db_index, ctx.full = database, full
 
     def _call(self, argv: Argv) -> Reply:
-        """`redis.call`. Raises CommandError."""
+        """Execute a command for ``redis.call``. Raises CommandError."""
         ctx = self._ctx
         if ctx.caller is not None and argv[0] != SEED:
             ctx.caller.check(ctx, _declared(argv), argv)
@@ -152,7 +154,9 @@ class ScriptRuns:
         return reply
 
     def _next_time_us(self) -> int:
-        """A time later than that of any script before. Scripts outside the log must leave the replicated clock alone."""
+        """Return a time later than any earlier script saw. A script outside the log must not advance the replicated
+        clock.
+        """
         keyspace = self._ctx.keyspace
         self._time_us = max(keyspace.now_ms * 1000, keyspace.library.time_us + 1)
         if keyspace.local:
@@ -162,7 +166,7 @@ class ScriptRuns:
         return self._time_us
 
     def _may(self, argv: Argv) -> int | None:
-        """`redis.acl_check_cmd`: 1 or 0; None for what is no command."""
+        """Implement ``redis.acl_check_cmd``: return 1 or 0, or None for an unknown command."""
         if not _known(argv[0]) or _is_too_new(self._ctx, argv[0]):
             return None
         caller = self._ctx.caller
@@ -180,7 +184,7 @@ def _reply_of(function: Callable[[Context, Argv], Reply], ctx: Context, argv: Ar
 
 
 def runs_of(library: Library, version: int) -> ScriptRuns:
-    """What runs the scripts of a library in entries of ``version``. Each interpreter is created when first needed."""
+    """Return the script runtime for log entries of cluster version ``version``, creating it on first use."""
     legacy = version < V4
     runs: ScriptRuns | None = library.runtimes.get(legacy)
     if runs is None:
@@ -189,7 +193,7 @@ def runs_of(library: Library, version: int) -> ScriptRuns:
 
 
 def number_of_keys(argv: Argv) -> int:
-    """``numkeys``, checked."""
+    """Parse and validate the ``numkeys`` argument."""
     count = _FEW.get(argv[2])
     if count is None:
         count = parse_int(argv[2])
@@ -201,7 +205,7 @@ def number_of_keys(argv: Argv) -> int:
 
 
 def keys_of_script(argv: Argv) -> list[bytes]:
-    """The keys of ``EVAL script numkeys key ...``; none when ``numkeys`` is wrong (the command refuses it)."""
+    """Return the keys of ``EVAL script numkeys key ...``, or none if ``numkeys`` is invalid (EVAL then rejects it)."""
     try:
         return argv[3 : 3 + number_of_keys(argv)]
     except CommandError:
@@ -209,10 +213,10 @@ def keys_of_script(argv: Argv) -> list[bytes]:
 
 
 def _say(level: int, text: bytes) -> None:
-    _log.log(_LEVELS[level], "a script says", extra={"fields": {"text": text.decode("utf-8", "replace")}})
+    _log.log(_LEVELS[level], "script log message", extra={"fields": {"text": text.decode("utf-8", "replace")}})
 
 
-# ------------------------------------------------------------------ which commands
+# ------------------------------------------------------------------ commands available to scripts
 _REFUSED: Final = frozenset(
     b"""
     ACL ASKING AUTH BGREWRITEAOF BGSAVE BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN CLIENT CLUSTER COMMAND
@@ -221,12 +225,13 @@ _REFUSED: Final = frozenset(
     SLOWLOG SSUBSCRIBE SUBSCRIBE SUNSUBSCRIBE SYNC UNSUBSCRIBE UNWATCH WAIT WAITAOF WATCH
     """.split()
 )
-"""Commands about a node or a connection. Named here, and not looked up: a tool that replays a log has no such commands,
-and has to come to the same errors."""
+"""Node and connection commands, which scripts may not call. They are listed here rather than looked up because offline
+log replay does not register them and must still produce the same errors.
+"""
 _OF_A_NODE: Final = {b"MEMORY": (b"DOCTOR", b"HELP", b"MALLOC-STATS", b"PURGE", b"STATS")}
-"""The same of sub-commands."""
+"""Node-level subcommands that scripts may not call, listed here for the same reason."""
 _UNKNOWN: Final = frozenset({b"CLEAR", b"DELETE", b"RAFT.AS"})
-"""These came after scripts did, and no script needs them. One that calls them must fail as it does on an older node."""
+"""Commands added after scripting that scripts do not need. Calling one must fail as it does on an older node."""
 
 
 def _is_too_new(ctx: Context, name: bytes) -> bool:
@@ -257,7 +262,9 @@ def _find(argv: Argv) -> Command:
 
 
 def _declared(argv: Argv) -> Command:
-    """What a script calls, for whoever judges it. Raises CommandError unless it could run."""
+    """Return the declaration of a called command, for ACL checks. Raises CommandError if a script cannot make
+    the call.
+    """
     command = STAND_INS.get(argv[0].upper()) or _find(argv)
     _exactly(argv, abs(command.arity), command.arity if command.arity > 0 else len(argv))
     return command
@@ -301,7 +308,7 @@ def _echo(_ctx: Context, argv: Argv) -> Reply:
 
 
 def _publish(ctx: Context, argv: Argv) -> Reply:
-    """Each node tells its own subscribers; how many there are elsewhere, a script cannot know."""
+    """Publish to this node's subscribers. The reply is always 0, because subscriber counts differ between replicas."""
     _exactly(argv, 3, 3)
     if ctx.publish is not None:
         ctx.publish(argv[0].upper(), argv[1], argv[2])
@@ -317,7 +324,9 @@ _SPECIAL: Final = {
     b"ECHO": _echo,
     SEED: _seed,
 }
-"""Commands of a connection or a node that mean something in a script. ``_time`` is TIME below cluster version 4."""
+"""Handlers for the connection and node commands that scripts may call. ``_time`` serves only cluster versions
+below 4.
+"""
 STAND_INS: Final = {
     name.encode(): Command(name, _SPECIAL[name.encode()], -1, frozenset(flags.split()), (0, 0, 0), group, "", "")
     for names, flags, group in (
@@ -327,4 +336,6 @@ STAND_INS: Final = {
     )
     for name in names.split()
 }
-"""Their names and categories: the real declarations are the server's, which a tool that replays a log does not have."""
+"""Stub declarations that give those commands ACL categories. The real ones are in the server, which offline log replay
+does not load.
+"""

@@ -1,4 +1,6 @@
-"""EVAL, EVALSHA and SCRIPT. Every replica runs a script when it applies its entry; the _RO forms are reads."""
+"""EVAL, EVALSHA and SCRIPT. Every replica runs a script when it applies the log entry. The _RO variants run
+as reads.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +34,14 @@ _HELP = [
 
 
 def not_busy() -> CommandError:
-    """Commands wait for a script: when one of them runs, there is none."""
+    """Return the error for SCRIPT KILL and FUNCTION KILL. Scripts are atomic, so none is running when a command
+    executes.
+    """
     return CommandError("No scripts in execution right now.", code="NOTBUSY")
 
 
 def no_debugger() -> CommandError:
-    """Of SCRIPT DEBUG, and of the scripts that were to be debugged."""
+    """Return the error for SCRIPT DEBUG, and for the scripts that the connection then tries to debug."""
     return CommandError(
         "the debugger is not there: every replica runs a script, and none can wait for a person. Use redis.log, or try the "
         "script on a Redis. This connection runs no EVAL until SCRIPT DEBUG NO"
@@ -45,7 +49,9 @@ def no_debugger() -> CommandError:
 
 
 def _reads(script: Script, *, read_only: bool) -> bool:
-    """Whether the script may not write. Raises CommandError when it declares no such thing and would have to."""
+    """Return whether the script must run read-only. Raises CommandError if an _RO command runs a script whose flags
+    allow writes.
+    """
     if script.flags is None:
         return read_only
     reads = b"no-writes" in script.flags
@@ -54,10 +60,10 @@ def _reads(script: Script, *, read_only: bool) -> bool:
     return reads
 
 
-# ------------------------------------------------------------------ by their texts
+# ------------------------------------------------------------------ by source
 @command(
     "EVAL", arity=-3, flags=_WRITES, group="scripting", since="2.6.0", version=2, syntax=f"script {_SYNTAX}",
-    key_finder=keys_of_script, complexity=_COST, summary="Run a script in Lua, in one step.",
+    key_finder=keys_of_script, complexity=_COST, summary="Run a Lua script atomically.",
 )  # fmt: skip
 def eval_(ctx: Context, argv: Argv) -> Reply:
     count = number_of_keys(argv)
@@ -73,7 +79,7 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "EVAL_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", version=2, syntax=f"script {_SYNTAX}",
-    key_finder=keys_of_script, complexity=_COST, summary="Run a script that only reads, on any node and without the log.",
+    key_finder=keys_of_script, complexity=_COST, summary="Run a read-only Lua script on any node, without writing to the Raft log.",
 )  # fmt: skip
 def eval_ro(ctx: Context, argv: Argv) -> Reply:
     count = number_of_keys(argv)
@@ -82,7 +88,7 @@ def eval_ro(ctx: Context, argv: Argv) -> Reply:
     return runs.run(ctx, script.program, argv, count, script.flags, reads=_reads(script, read_only=True))
 
 
-# ------------------------------------------------------------------ by their digests
+# ------------------------------------------------------------------ by SHA-1
 def _run_known(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
     name = argv[1] if len(argv[1]) == _SHA_LENGTH else b""
     count = number_of_keys(argv) if name else 0
@@ -99,7 +105,7 @@ def _run_known(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
 
 @command(
     "EVALSHA", arity=-3, flags=_WRITES, group="scripting", since="2.6.0", version=2, syntax=f"sha1 {_SYNTAX}",
-    key_finder=keys_of_script, complexity=_COST, summary="Run a script that any node has seen, named by the SHA-1 of its text.",
+    key_finder=keys_of_script, complexity=_COST, summary="Run a script from the cluster-wide script cache by its SHA-1.",
 )  # fmt: skip
 def evalsha(ctx: Context, argv: Argv) -> Reply:
     return _run_known(ctx, argv, read_only=False)
@@ -107,7 +113,7 @@ def evalsha(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "EVALSHA_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", version=2, syntax=f"sha1 {_SYNTAX}",
-    key_finder=keys_of_script, complexity=_COST, summary="EVALSHA of a script that only reads, on any node and without the log.",
+    key_finder=keys_of_script, complexity=_COST, summary="Run a cached read-only script by its SHA-1 on any node, without writing to the Raft log.",
 )  # fmt: skip
 def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
     return _run_known(ctx, argv, read_only=True)
@@ -116,7 +122,7 @@ def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
 # ------------------------------------------------------------------ SCRIPT
 @command(
     "SCRIPT LOAD", arity=3, flags="logged noscript stale", group="scripting", since="2.6.0", version=2, syntax="script",
-    complexity="O(N) in the length of the script", summary="Make a script known to all nodes; the SHA-1 of its text.",
+    complexity="O(N) in the length of the script", summary="Load a script into the cache of all nodes. Returns its SHA-1.",
 )  # fmt: skip
 def script_load(ctx: Context, argv: Argv) -> Reply:
     library = ctx.keyspace.library
@@ -132,7 +138,7 @@ def script_load(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "SCRIPT EXISTS", arity=-3, flags="noscript", group="scripting", since="2.6.0", version=2, syntax="sha1 [sha1 ...]",
-    complexity="O(N)", summary="Of each SHA-1 whether EVALSHA knows it: 1 or 0.",
+    complexity="O(N)", summary="Check whether scripts are in the cache. Returns 1 or 0 for each SHA-1.",
 )  # fmt: skip
 def script_exists(ctx: Context, argv: Argv) -> Reply:
     if ctx.native_locks:
@@ -141,14 +147,14 @@ def script_exists(ctx: Context, argv: Argv) -> Reply:
 
 
 def check_flush(argv: Argv, refusal: str) -> None:
-    """Raise CommandError unless ``argv`` ends with SYNC, ASYNC or neither; both mean the same here."""
+    """Raise CommandError(message) unless the option is SYNC, ASYNC or absent. Both modes behave the same here."""
     if len(argv) > 3 or (len(argv) == 3 and argv[2].upper() not in {b"SYNC", b"ASYNC"}):
         raise CommandError(refusal)
 
 
 @command(
     "SCRIPT FLUSH", arity=-2, flags="logged noscript", group="scripting", since="2.6.0", version=2, syntax="[ASYNC | SYNC]",
-    complexity="O(N) with N the number of scripts", summary="Forget all scripts, on all nodes.",
+    complexity="O(N) with N the number of scripts", summary="Empty the script cache on all nodes.",
 )  # fmt: skip
 def script_flush(ctx: Context, argv: Argv) -> Reply:
     check_flush(argv, "SCRIPT FLUSH only support SYNC|ASYNC option")
@@ -158,7 +164,7 @@ def script_flush(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "SCRIPT KILL", arity=2, flags="noscript allow_busy", group="scripting", since="2.6.0", version=2,
-    summary="Nothing to kill: a script is stopped by itself after a number of steps, and others wait for it.",
+    summary="Always fails with NOTBUSY: scripts run atomically and are stopped by a step limit.",
 )  # fmt: skip
 def script_kill(_ctx: Context, _argv: Argv) -> Reply:
     raise not_busy()
@@ -166,7 +172,7 @@ def script_kill(_ctx: Context, _argv: Argv) -> Reply:
 
 @command(
     "SCRIPT DEBUG", arity=3, flags="noscript", group="scripting", since="3.2.0", version=2, syntax="<YES | SYNC | NO>",
-    summary="Refused, but for NO: every replica runs a script, and none can wait for a person.",
+    summary="Only NO is accepted. Scripts run on every replica, so they cannot pause for a debugger.",
 )  # fmt: skip
 def script_debug(_ctx: Context, argv: Argv) -> Reply:
     mode = argv[2].upper()
@@ -179,7 +185,7 @@ def script_debug(_ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "SCRIPT HELP", arity=2, flags="loading stale", group="scripting", since="5.0.0", version=2,
-    summary="What the sub-commands of SCRIPT are.",
+    summary="List the SCRIPT subcommands.",
 )  # fmt: skip
 def script_help(_ctx: Context, _argv: Argv) -> Reply:
     return list(_HELP)

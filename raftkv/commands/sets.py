@@ -1,7 +1,7 @@
-"""Sets of numbered members (:class:`raftkv.store.sets.IndexedSet`).
+"""Set commands. A set is an :class:`raftkv.store.sets.IndexedSet`.
 
-Every reply lists members in an order that follows from the commands applied, never from hashes. Random members
-come from :mod:`raftkv.commands.random_draws` and :meth:`IndexedSet.at`.
+The order of members in a reply depends only on the commands applied, never on hash values. Random members are chosen
+with :mod:`raftkv.commands.random_draws` and :meth:`IndexedSet.at`.
 
 Source: https://redis.io/docs/latest/commands/?group=set, version 7.0.
 """
@@ -29,7 +29,7 @@ from raftkv.store.sets import IndexedSet
     keys=(1, 1, 1),
     group="set",
     since="1.0.0",
-    summary="Put members into a set; how many are new.",
+    summary="Add members to a set. Returns the number added.",
     syntax="key member [member ...]",
     complexity="O(1) for each member",
 )
@@ -53,7 +53,7 @@ def sadd(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="set",
     since="1.0.0",
-    summary="Take members out of a set; how many there were.",
+    summary="Remove members from a set. Returns the number removed.",
     syntax="key member [member ...]",
     complexity="O(N) for N members named",
 )
@@ -75,7 +75,7 @@ def srem(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="set",
     since="1.0.0",
-    summary="Whether a set has a member: 1 or 0.",
+    summary="Check whether a member is in a set. Returns 1 or 0.",
     syntax="key member",
 )
 def sismember(ctx: Context, argv: Argv) -> Reply:
@@ -90,9 +90,9 @@ def sismember(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="set",
     since="6.2.0",
-    summary="Of each of several words whether it is in a set: 1 or 0.",
+    summary="Check whether several members are in a set. Returns 1 or 0 for each.",
     syntax="key member [member ...]",
-    complexity="O(N) for N members asked for",
+    complexity="O(N) for N members requested",
 )
 def smismember(ctx: Context, argv: Argv) -> Reply:
     members: IndexedSet | None = ctx.db.typed(argv[1], IndexedSet)
@@ -109,7 +109,7 @@ def smismember(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="set",
     since="1.0.0",
-    summary="A whole set.",
+    summary="Get all members of a set.",
     syntax="key",
     complexity="O(N) for N members",
 )
@@ -124,7 +124,7 @@ def smembers(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="set",
     since="1.0.0",
-    summary="How many members a set has.",
+    summary="Get the number of members in a set.",
     syntax="key",
 )
 def scard(ctx: Context, argv: Argv) -> Reply:
@@ -139,7 +139,7 @@ def scard(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 2, 1),
     group="set",
     since="1.0.0",
-    summary="Take a member out of one set and put it into another; 1 if it was there.",
+    summary="Move a member from one set to another. Returns 1 if it was in the source.",
     syntax="source destination member",
 )
 def smove(ctx: Context, argv: Argv) -> Reply:
@@ -168,7 +168,7 @@ def smove(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="set",
     since="2.8.0",
-    summary="Walk over a set: the next cursor, and some members; 0 begins and ends.",
+    summary="Iterate over the members of a set. Cursor 0 starts and ends the iteration.",
     syntax="key cursor [MATCH pattern] [COUNT count]",
     complexity="O(COUNT) for each call",
 )
@@ -190,7 +190,7 @@ def sscan(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="set",
     since="1.0.0",
-    summary="Take a member out of a set at random, or count of them.",
+    summary="Remove and return a random member of a set, or count members.",
     syntax="key [count]",
     complexity="O(1) without count, O(count) with it",
 )
@@ -224,7 +224,7 @@ def spop(ctx: Context, argv: Argv) -> Reply:
     keys=(1, 1, 1),
     group="set",
     since="1.0.0",
-    summary="A member of a set at random; count different ones, or -count that may repeat.",
+    summary="Get random members of a set. A positive count returns distinct members; a negative count allows repeats.",
     syntax="key [count]",
     complexity="O(1) without count, O(count) with it",
 )
@@ -245,13 +245,15 @@ def srandmember(ctx: Context, argv: Argv) -> Reply:
 
 # -------------------------------------------------------------------- algebra
 def _operands(ctx: Context, keys: list[bytes]) -> list[IndexedSet]:
-    """The sets at ``keys``, an empty one for each missing key. Raises WrongTypeError before anything is computed."""
+    """Return the sets at ``keys``, with an empty set for a missing key. Raises WrongTypeError before any work
+    is done.
+    """
     db = ctx.db
     return [found if (found := db.typed(key, IndexedSet)) is not None else IndexedSet() for key in keys]
 
 
 def _intersection(sets: list[IndexedSet]) -> list[bytes]:
-    """Members of every set, in the order of the smallest (the first of several)."""
+    """Return the intersection, in the order of the smallest set (the first such set on a tie)."""
     smallest, *others = sorted(sets, key=len)
     common = list(smallest)
     for other in others:
@@ -261,12 +263,14 @@ def _intersection(sets: list[IndexedSet]) -> list[bytes]:
 
 
 def _union(sets: list[IndexedSet]) -> list[bytes]:
-    """Members of any set, in order of first appearance."""
+    """Return the union, in order of first appearance."""
     return list(unique(chain.from_iterable(sets)))
 
 
 def _difference(sets: list[IndexedSet]) -> list[bytes]:
-    """Members of the first set and of no other, in its order; each step costs the smaller of the two sides."""
+    """Return the members found only in the first set, in that set's order. Each subtraction iterates over the smaller
+    side.
+    """
     rest = unique(sets[0])
     for other in sets[1:]:
         if len(other) < len(rest):
@@ -290,7 +294,7 @@ def _store(ctx: Context, target: bytes, members: list[bytes]) -> int:
     keys=(1, -1, 1),
     group="set",
     since="1.0.0",
-    summary="What all of several sets have in common.",
+    summary="Get the intersection of sets.",
     syntax="key [key ...]",
     complexity="O(N K) for K sets, the smallest of N members",
 )
@@ -305,7 +309,7 @@ def sinter(ctx: Context, argv: Argv) -> Reply:
     keys=(1, -1, 1),
     group="set",
     since="1.0.0",
-    summary="What is in at least one of several sets.",
+    summary="Get the union of sets.",
     syntax="key [key ...]",
     complexity="O(N) for N members in all sets together",
 )
@@ -320,7 +324,7 @@ def sunion(ctx: Context, argv: Argv) -> Reply:
     keys=(1, -1, 1),
     group="set",
     since="1.0.0",
-    summary="What is in the first of several sets and in none of the others.",
+    summary="Get the members of the first set that are in none of the other sets.",
     syntax="key [key ...]",
     complexity="O(N) for N members in all sets together",
 )
@@ -335,7 +339,7 @@ def sdiff(ctx: Context, argv: Argv) -> Reply:
     keys=(1, -1, 1),
     group="set",
     since="1.0.0",
-    summary="Store what SINTER answers in place of what the destination held; how many members.",
+    summary="Store the intersection of sets, overwriting the destination. Returns its size.",
     syntax="destination key [key ...]",
     complexity="O(N K) for K sets, the smallest of N members",
 )
@@ -350,7 +354,7 @@ def sinterstore(ctx: Context, argv: Argv) -> Reply:
     keys=(1, -1, 1),
     group="set",
     since="1.0.0",
-    summary="Store what SUNION answers in place of what the destination held; how many members.",
+    summary="Store the union of sets, overwriting the destination. Returns its size.",
     syntax="destination key [key ...]",
     complexity="O(N) for N members in all sets together",
 )
@@ -365,7 +369,7 @@ def sunionstore(ctx: Context, argv: Argv) -> Reply:
     keys=(1, -1, 1),
     group="set",
     since="1.0.0",
-    summary="Store what SDIFF answers in place of what the destination held; how many members.",
+    summary="Store the difference of sets, overwriting the destination. Returns its size.",
     syntax="destination key [key ...]",
     complexity="O(N) for N members in all sets together",
 )
@@ -380,7 +384,7 @@ def sdiffstore(ctx: Context, argv: Argv) -> Reply:
     key_finder=counted_keys,
     group="set",
     since="7.0.0",
-    summary="How many members all of several sets have in common, counted up to the limit.",
+    summary="Count the members in the intersection of sets, up to an optional limit.",
     syntax="numkeys key [key ...] [LIMIT limit]",
     complexity="O(N K) for K sets, the smallest of N members",
 )
@@ -399,7 +403,7 @@ def sintercard(ctx: Context, argv: Argv) -> Reply:
 
 
 def _limit(words: list[bytes]) -> int:
-    """``[LIMIT limit]``, the last of several counts; 0: no limit."""
+    """Parse ``[LIMIT limit]``, where 0 means no limit. The last occurrence wins."""
     limit = 0
     for name, raw in zip(words[::2], words[1::2], strict=False):
         if name.upper() != b"LIMIT":

@@ -1,8 +1,8 @@
-"""SORT: the elements of a list, set or sorted set in order, and what other keys say about them.
+"""SORT and SORT_RO, which sort a list, set or sorted set, optionally using the values of other keys.
 
-https://redis.io/docs/latest/commands/sort/, version 7.0. Texts are compared byte by byte, which is Redis' order with the
-locale C: a node's own locale must not decide what is stored. Where Redis leaves the order of equals open, theirs is that
-of the elements.
+https://redis.io/docs/latest/commands/sort/, version 7.0. Strings are compared bytewise, as Redis does in the C locale,
+because a node's locale must not affect stored data. Where Redis leaves the order of ties unspecified, they are ordered
+by element.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from raftkv.store.keyspace import Database, type_name
 from raftkv.versions import V4
 
 LOOKUPS_MAX: Final = 1 << 23
-"""The most elements times GET patterns. With several patterns, a short command could otherwise fill memory."""
+"""The maximum of elements times GET patterns. With several patterns, a short command could otherwise exhaust memory."""
 _WORDS: Final = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
-"""What follows each option."""
+"""The number of arguments that each option takes."""
 _ITSELF: Final = b"#"
 _NOT_A_NUMBER: Final = "One or more scores can't be converted into double"
 _SPACES: Final = b" \t\n\v\f\r"
 
 Lookup = Callable[[bytes], bytes | None]
-"""From an element to what a pattern finds for it."""
+"""A function that returns the value that a BY or GET pattern selects for an element."""
 
 
 @dataclass(slots=True)
@@ -42,12 +42,12 @@ class _Options:
     count: int = -1
     by: bytes | None = None
     as_it_is: bool = False
-    """A pattern without ``*`` was given: there is nothing to sort by."""
+    """Whether BY was given a pattern without ``*``, which disables sorting."""
     get: list[bytes] = field(default_factory=list)
     target: bytes | None = None
 
     def span(self, length: int) -> tuple[int, int]:
-        """What of ``length`` elements is wanted."""
+        """Return the half-open range that LIMIT selects from ``length`` elements."""
         start = min(max(self.start, 0), length)
         return start, length if self.count < 0 else min(start + self.count, length)
 
@@ -78,17 +78,19 @@ def _parse(words: Argv, *, may_store: bool) -> _Options:
 
 
 def keys_of_sort(argv: Argv) -> list[bytes]:
-    """What is sorted, and where it is stored. What BY and GET find is known only from the elements."""
+    """Return the source key and the STORE destination. Keys read by BY and GET depend on the data and are not
+    included.
+    """
     return argv[1:2] + [value for word, value in _given(argv) if word == b"STORE"][-1:]
 
 
 def looks_at_other_keys(argv: Argv) -> bool:
-    """Whether BY or GET make keys of the elements."""
+    """Return whether a BY or GET pattern derives key names from the elements."""
     return any(word in {b"BY", b"GET"} and b"*" in value for word, value in _given(argv))
 
 
 def _given(argv: Argv) -> Iterator[tuple[bytes, bytes]]:
-    """Each option with the word behind it."""
+    """Yield each option together with the argument that follows it."""
     at = 2
     while at < len(argv) - 1:
         word = argv[at].upper()
@@ -97,10 +99,12 @@ def _given(argv: Argv) -> Iterator[tuple[bytes, bytes]]:
 
 
 def _lookup(db: Database, pattern: bytes) -> Lookup:
-    """``weight_*``: a string whose key has the element for the star; ``person_*->name``: a field of a hash."""
+    """Compile a pattern in which ``*`` stands for the element: ``weight_*`` reads a string, ``person_*->name`` a hash
+    field.
+    """
     if pattern == _ITSELF:
         return lambda element: element
-    read = pattern.partition(b"\0")[0]  # as far as C reads it
+    read = pattern.partition(b"\0")[0]  # Redis stops at the first NUL
     star = read.find(b"*")
     if star < 0:
         return lambda _: None
@@ -120,7 +124,9 @@ def _lookup(db: Database, pattern: bytes) -> Lookup:
 
 
 def _number(text: bytes) -> float:
-    """As C's strtod reads it, which also takes space in front, and nothing for 0. Raises CommandError."""
+    """Parse a number like C's strtod, which allows leading whitespace and reads empty text as 0. Raises
+    CommandError.
+    """
     text = text.partition(b"\0")[0]
     if not text:
         return 0.0
@@ -131,11 +137,11 @@ def _number(text: bytes) -> float:
 
 
 def _weighed(elements: Iterable[bytes], by: Lookup | None, *, alpha: bool) -> Iterator[tuple[Any, ...]]:
-    """Each with what goes before it in the order, and a number that makes all different."""
+    """Return a sort tuple per element, ending in the element's position so that all tuples are distinct."""
     if alpha:
         if by is None:
             return zip(elements, count(), strict=False)
-        # Who has no text comes first.
+        # Elements without a BY value sort first.
         return ((text is not None, text or b"", one, at) for at, one in enumerate(elements) for text in (by(one),))
     if by is None:
         return ((_number(one), one, at) for at, one in enumerate(elements))
@@ -143,7 +149,7 @@ def _weighed(elements: Iterable[bytes], by: Lookup | None, *, alpha: bool) -> It
 
 
 def _elements(db: Database, value: Any, options: _Options) -> Sequence[bytes]:
-    """Those that are wanted, in order."""
+    """Return the elements that LIMIT selects, in sorted order."""
     kind, (start, stop) = type_name(value), options.span(len(value))
     by, alpha = options.by, options.alpha
     if options.as_it_is:
@@ -153,7 +159,7 @@ def _elements(db: Database, value: Any, options: _Options) -> Sequence[bytes]:
         if kind == "list" or options.target is None:
             backwards = options.descending and kind == "list"
             return list(islice(reversed(value) if backwards else iter(value), start, stop))
-        by, alpha = None, True  # as Redis does, where sets have no order that all replicas share
+        by, alpha = None, True  # like Redis, which sorts here because its sets have no replicated order
     ordered = in_order(_weighed(value, None if by is None else _lookup(db, by), alpha=alpha))
     if options.descending:
         ordered.reverse()
@@ -185,8 +191,8 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
     "SORT", arity=-2, flags="write denyoom dangerous", keys=(1, 1, 1), key_finder=keys_of_sort, group="generic", since="1.0.0", version=2,
     syntax="key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA] [STORE destination]",
     complexity="O(N log N) for N elements",
-    summary="A list, set or sorted set in order, or what other keys say about its elements; texts byte by byte. Without "
-    "STORE, SORT_RO does the same and needs no log entry.",
+    summary="Sort a list, set or sorted set, optionally by the values of other keys. ALPHA compares bytewise. Without "
+    "STORE, prefer SORT_RO, which needs no log entry.",
 )  # fmt: skip
 def sort(ctx: Context, argv: Argv) -> Reply:
     return _sorted(ctx, argv, may_store=True)
@@ -195,7 +201,7 @@ def sort(ctx: Context, argv: Argv) -> Reply:
 @command(
     "SORT_RO", arity=-2, flags="readonly dangerous", keys=(1, 1, 1), key_finder=keys_of_sort, group="generic", since="7.0.0", version=2,
     syntax="key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA]",
-    complexity="O(N log N) for N elements", summary="SORT without STORE, as a read.",
+    complexity="O(N log N) for N elements", summary="Read-only variant of SORT, without STORE.",
 )  # fmt: skip
 def sort_ro(ctx: Context, argv: Argv) -> Reply:
     return _sorted(ctx, argv, may_store=False)

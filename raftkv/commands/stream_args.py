@@ -1,6 +1,6 @@
-"""Arguments of the commands on streams: ids, ranges of ids, how much to trim.
+"""Argument parsing for stream commands: IDs, ID ranges and trimming options.
 
-Texts and limits are those of Redis 7.0: https://redis.io/docs/latest/develop/data-types/streams/
+Error messages and limits follow Redis 7.0: https://redis.io/docs/latest/develop/data-types/streams/
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _U64_MAX: Final = 2**64 - 1
 _ID_TEXT_BYTES_MAX: Final = 127
 _C_NUMBER: Final = re.compile(rb"[+-]?[0-9]{1,126}\Z")
 _TRIM_AT_ONCE: Final = 10_000
-"""``~`` without LIMIT removes at most so many entries."""
+"""The default LIMIT of approximate (``~``) trimming, in entries."""
 
 
 def _invalid_id() -> CommandError:
@@ -28,8 +28,9 @@ def _invalid_id() -> CommandError:
 
 
 def _number(raw: bytes) -> int:
-    """64 bits without a sign, as C's strtoull reads them where Redis' own parser gives up: ``+7``, ``007``, and ``-07``,
-    which is 2**64 - 7.
+    """Parse an unsigned 64-bit ID part like Redis, which falls back to C's strtoull.
+
+    That fallback accepts ``+7``, ``007`` and ``-07``, the last as 2**64 - 7.
     """
     if _C_NUMBER.match(raw) is None or (raw[:1] == b"-" and raw[1:2] in b"123456789" and int(raw) >= -(2**63)):
         raise _invalid_id()
@@ -40,9 +41,9 @@ def _number(raw: bytes) -> int:
 
 
 def parse_id(raw: bytes, sequence: int = 0, *, strict: bool = True) -> Id:
-    """``ms-seq``, or ``ms`` alone with ``sequence``; ``-`` and ``+`` are the ends, unless it is ``strict``.
+    """Parse ``ms-seq``, or ``ms`` with the default ``sequence``. Raises CommandError.
 
-    Raises CommandError.
+    Unless ``strict`` is set, ``-`` and ``+`` mean the smallest and largest ID.
     """
     text = raw.partition(b"\0")[0]
     if not strict and text in {b"-", b"+"}:
@@ -54,7 +55,7 @@ def parse_id(raw: bytes, sequence: int = 0, *, strict: bool = True) -> Id:
 
 
 def parse_new_id(raw: bytes) -> tuple[Id, bool]:
-    """The id of an entry to be added, and whether it says its sequence number: ``5-*`` does not."""
+    """Parse the ID argument of XADD. Return the ID and whether its sequence number is explicit, unlike in ``5-*``."""
     text = raw.partition(b"\0")[0]
     if text.endswith(b"-*") and len(raw) <= _ID_TEXT_BYTES_MAX:
         return id_of(_number(text[:-2]), 0), False
@@ -62,7 +63,7 @@ def parse_new_id(raw: bytes) -> tuple[Id, bool]:
 
 
 def parse_start(raw: bytes) -> Id:
-    """The first id of a range; with ``(`` the one after it."""
+    """Parse the start of a range into an inclusive ID. A leading ``(`` makes the bound exclusive."""
     if raw[:1] != b"(" or len(raw) == 1:
         return parse_id(raw, strict=False)
     found = id_after(parse_id(raw[1:]))
@@ -72,7 +73,7 @@ def parse_start(raw: bytes) -> Id:
 
 
 def parse_end(raw: bytes) -> Id:
-    """The last id of a range; with ``(`` the one before it."""
+    """Parse the end of a range into an inclusive ID. A leading ``(`` makes the bound exclusive."""
     if raw[:1] != b"(" or len(raw) == 1:
         return parse_id(raw, _U64_MAX, strict=False)
     found = id_before(parse_id(raw[1:], _U64_MAX))
@@ -84,21 +85,21 @@ def parse_end(raw: bytes) -> Id:
 # ------------------------------------------------------------------ trimming
 @dataclass(slots=True)
 class Trim:
-    """What MAXLEN, MINID and LIMIT say, and what else XADD may be told before the id."""
+    """The trimming options of XADD and XTRIM (MAXLEN, MINID, LIMIT), plus NOMKSTREAM of XADD."""
 
     by: bytes = b""
-    """MAXLEN, MINID, or neither."""
+    """The trimming strategy: MAXLEN, MINID, or empty for none."""
     most: int = 0
     below: Id = ID_MIN
     about: bool = False
     limit: int | None = None
     make: bool = True
-    """Not NOMKSTREAM."""
+    """Whether XADD may create the stream. NOMKSTREAM clears this."""
     end: int = 0
-    """Where the options end."""
+    """The index of the first argument after the options."""
 
     def __call__(self, stream: Stream) -> int:
-        """Remove what is too much; how many entries that were."""
+        """Trim the stream and return the number of entries removed."""
         limit = self.limit if self.about else None
         if self.by == b"MAXLEN":
             return stream.trim_to_length(self.most, limit)
@@ -106,7 +107,7 @@ class Trim:
 
 
 def parse_trim(argv: Argv, *, adds: bool) -> Trim:
-    """The options from the third word on; of XADD (``adds``) up to the id. Raises CommandError."""
+    """Parse the options that follow the key. For XADD (``adds``), stop at the ID. Raises CommandError."""
     found, at, last = Trim(), 2, len(argv) - 1
     while at <= last:
         word = argv[at].upper()
@@ -129,7 +130,7 @@ def parse_trim(argv: Argv, *, adds: bool) -> Trim:
 
 
 def _parse_strategy(argv: Argv, at: int, word: bytes, found: Trim) -> int:
-    """Where the threshold stands."""
+    """Parse a MAXLEN or MINID option into ``found`` and return the index of its threshold argument."""
     if found.by:
         raise CommandError("syntax error, MAXLEN and MINID options at the same time are not compatible")
     found.about = False
@@ -147,7 +148,7 @@ def _parse_strategy(argv: Argv, at: int, word: bytes, found: Trim) -> int:
 
 
 def check_trim(trim: Trim, *, adds: bool) -> None:
-    """What Redis says only after it has seen all options."""
+    """Run the checks that Redis makes only after parsing all options, and set the default LIMIT."""
     if trim.limit and not trim.by:
         raise CommandError("syntax error, LIMIT cannot be used without specifying a trimming strategy")
     if not adds and not trim.by:
@@ -160,23 +161,23 @@ def check_trim(trim: Trim, *, adds: bool) -> None:
 
 # ------------------------------------------------------------------ groups
 def counter_reply(ctx: Context, count: int) -> int:
-    """A stream counter for a reply. Counters can grow past the signed 64 bits that clients can parse."""
+    """Clamp a stream counter for a reply. Counters can grow past the signed 64 bits that clients can parse."""
     return max(INT64_MIN, min(count, INT64_MAX)) if ctx.version >= V4 else count
 
 
 def text_of(word: bytes) -> str:
-    """A name in an error text, as C shows it."""
+    """Format a name for an error message as C would, up to the first NUL."""
     return word.partition(b"\0")[0].decode("utf-8", "replace")
 
 
 def subcommand_error(argv: Argv) -> CommandError:
-    """The arguments of ``XINFO STREAM`` and its like are no such."""
+    """Return the error for invalid arguments to a subcommand such as ``XINFO STREAM``."""
     name = argv[0].decode(errors="replace").upper()
     return CommandError(f"unknown subcommand or wrong number of arguments for '{shown(argv[1])}'. Try {name} HELP.")
 
 
 def group_at(ctx: Context, key: bytes, name: bytes, where: str = "") -> tuple[Stream, Group]:
-    """The stream and its consumer group. Raises CommandError."""
+    """Return the stream at ``key`` and its consumer group ``name``. Raises CommandError if either is missing."""
     stream: Stream | None = ctx.db.typed(key, Stream)
     group = None if stream is None else stream.groups.get(name)
     if stream is None or group is None:

@@ -1,8 +1,8 @@
-"""Consumer groups: made and removed, what is pending in them, acknowledged, and claimed for another consumer.
+"""Consumer group commands: XGROUP, XACK, XPENDING, XCLAIM and XAUTOCLAIM.
 
-How long an entry has been idle is counted from stamps of log entries, so that every replica claims the same.
+Idle times are computed from log entry timestamps, so every replica claims the same entries.
 
-Semantics and texts are those of Redis 7.0: https://redis.io/docs/latest/commands/?group=stream
+Semantics and error messages follow Redis 7.0: https://redis.io/docs/latest/commands/?group=stream
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raftkv.store.consumers import UNKNOWN, Group, Pending
 from raftkv.store.stream import ID_MIN, Id, Stream, id_text
 
 _TRIES_FOR_EACH: Final = 10
-"""XAUTOCLAIM looks at so many pending entries for each that it may claim."""
+"""The number of pending entries that XAUTOCLAIM scans per entry that it may claim."""
 _CLAIMS_MAX: Final = (2**63 - 1) // 16
 
 
@@ -54,7 +54,7 @@ def _group_of(ctx: Context, argv: Argv) -> tuple[Stream, Group]:
 
 
 def _parse_options(argv: Argv, *, makes: bool) -> tuple[bool, int]:
-    """Whether there is MKSTREAM, and what ENTRIESREAD says."""
+    """Parse the options of XGROUP CREATE or SETID into (MKSTREAM given, ENTRIESREAD value)."""
     mkstream, read, options = False, UNKNOWN, argv[5:]
     while options:
         word = options[0].upper()
@@ -78,7 +78,7 @@ def _start(raw: bytes, stream: Stream | None, *, strict: bool) -> Id:
 @command(
     "XGROUP CREATE", arity=-5, flags="write denyoom", keys=(2, 2, 1), group="stream", since="5.0.0", version=2,
     syntax="key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
-    summary="Make a consumer group that reads what comes after an id; $ is the last one there is.",
+    summary="Create a consumer group that reads the entries after an ID. $ means the stream's last ID.",
 )  # fmt: skip
 def xgroup_create(ctx: Context, argv: Argv) -> Reply:
     mkstream, read = _parse_options(argv, makes=True)
@@ -96,7 +96,7 @@ def xgroup_create(ctx: Context, argv: Argv) -> Reply:
 @command(
     "XGROUP SETID", arity=-5, flags="write", keys=(2, 2, 1), group="stream", since="5.0.0", version=2,
     syntax="key group <id | $> [ENTRIESREAD entries-read]",
-    summary="Let a group go on after another id.",
+    summary="Set the last delivered ID of a consumer group.",
 )  # fmt: skip
 def xgroup_setid(ctx: Context, argv: Argv) -> Reply:
     _, read = _parse_options(argv, makes=False)
@@ -108,7 +108,7 @@ def xgroup_setid(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "XGROUP DESTROY", arity=4, flags="write", keys=(2, 2, 1), group="stream", since="5.0.0", version=2, syntax="key group",
-    complexity="O(N) for N pending entries", summary="Remove a group, with all that is pending in it; 1 if there was one.",
+    complexity="O(N) for N pending entries", summary="Delete a consumer group and its pending entries list. Returns 1 if it existed.",
 )  # fmt: skip
 def xgroup_destroy(ctx: Context, argv: Argv) -> Reply:
     gone = _stream_of(ctx, argv).groups.pop(argv[3], None)
@@ -119,7 +119,7 @@ def xgroup_destroy(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "XGROUP CREATECONSUMER", arity=5, flags="write denyoom", keys=(2, 2, 1), group="stream", since="6.2.0", version=2,
-    syntax="key group consumer", summary="Make a consumer; 1 if there was none of that name. XREADGROUP makes them, too.",
+    syntax="key group consumer", summary="Create a consumer in a group. Returns 1 if it is new. XREADGROUP also creates consumers.",
 )  # fmt: skip
 def xgroup_createconsumer(ctx: Context, argv: Argv) -> Reply:
     _, group = _group_of(ctx, argv)
@@ -133,7 +133,7 @@ def xgroup_createconsumer(ctx: Context, argv: Argv) -> Reply:
 @command(
     "XGROUP DELCONSUMER", arity=5, flags="write", keys=(2, 2, 1), group="stream", since="5.0.0", version=2,
     syntax="key group consumer", complexity="O(N) for N entries that are pending for it",
-    summary="Remove a consumer; how many entries were pending for it, and are so for nobody now.",
+    summary="Delete a consumer from a group. Returns the number of its pending entries, which are no longer pending.",
 )  # fmt: skip
 def xgroup_delconsumer(ctx: Context, argv: Argv) -> Reply:
     _, group = _group_of(ctx, argv)
@@ -150,7 +150,7 @@ def xgroup_delconsumer(ctx: Context, argv: Argv) -> Reply:
     group="stream",
     since="5.0.0",
     version=2,
-    summary="What the sub-commands of XGROUP are.",
+    summary="List the XGROUP subcommands.",
 )
 def xgroup_help(_ctx: Context, _argv: Argv) -> Reply:
     return [
@@ -174,7 +174,7 @@ def xgroup_help(_ctx: Context, _argv: Argv) -> Reply:
 @command(
     "XACK", arity=-4, flags="write fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2, syntax="key group id [id ...]",
     complexity="O(log N) for each id, of N pending entries",
-    summary="Entries are done: they are pending no more. How many were.",
+    summary="Acknowledge entries, removing them from the group's pending list. Returns the number acknowledged.",
 )  # fmt: skip
 def xack(ctx: Context, argv: Argv) -> Reply:
     stream: Stream | None = ctx.db.typed(argv[1], Stream)
@@ -202,8 +202,8 @@ def _summary(group: Group) -> Reply:
 @command(
     "XPENDING", arity=-3, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
     syntax="key group [[IDLE min-idle-time] start end count [consumer]]",
-    complexity="O(log N + M) for M of N pending entries that are looked at",
-    summary="What was given to consumers and not acknowledged: how much, or for whom, since when and how often.",
+    complexity="O(log N + M) for M of N pending entries examined",
+    summary="Inspect delivered but unacknowledged entries: a summary, or each entry's consumer, idle time and delivery count.",
 )  # fmt: skip
 def xpending(ctx: Context, argv: Argv) -> Reply:
     if len(argv) == 3:
@@ -271,7 +271,7 @@ def _parse_claim(options: list[bytes], now_ms: int) -> _Claim:
 
 
 def _parse_ids(words: list[bytes]) -> list[Id]:
-    """Of the first words, up to one that is no id."""
+    """Parse leading arguments as IDs, stopping at the first that is not an ID."""
     ids: list[Id] = []
     for word in words:
         try:
@@ -286,7 +286,7 @@ def _parse_ids(words: list[bytes]) -> list[Id]:
     syntax="key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] "
     "[JUSTID] [LASTID id]",
     complexity="O(log N) for each id, of N pending entries",
-    summary="Give pending entries to another consumer, if they were delivered so many milliseconds ago.",
+    summary="Transfer pending entries to another consumer if they have been idle for at least min-idle-time milliseconds.",
 )  # fmt: skip
 def xclaim(ctx: Context, argv: Argv) -> Reply:
     stream, group = group_at(ctx, argv[1], argv[2])
@@ -310,7 +310,7 @@ def xclaim(ctx: Context, argv: Argv) -> Reply:
 
 
 def _parse_autoclaim(options: list[bytes]) -> tuple[int, bool]:
-    """COUNT, and whether there is JUSTID."""
+    """Parse the options of XAUTOCLAIM into (COUNT value, JUSTID given)."""
     count, ids_only = 100, False
     while options:
         word = options[0].upper()
@@ -326,7 +326,7 @@ def _parse_autoclaim(options: list[bytes]) -> tuple[int, bool]:
 @command(
     "XAUTOCLAIM", arity=-6, flags="write fast", keys=(1, 1, 1), group="stream", since="6.2.0", version=2,
     syntax="key group consumer min-idle-time start [COUNT count] [JUSTID]", complexity="O(1) if count is small",
-    summary="XCLAIM for whatever is pending for long enough, from an id on; where to go on, and which entries were deleted.",
+    summary="Claim idle pending entries, starting at an ID. Returns the next cursor, the claimed entries and the IDs of deleted entries.",
 )  # fmt: skip
 def xautoclaim(ctx: Context, argv: Argv) -> Reply:
     idle_ms = parse_int(argv[4], "Invalid min-idle-time argument for XAUTOCLAIM")
@@ -350,7 +350,7 @@ def xautoclaim(ctx: Context, argv: Argv) -> Reply:
 def _candidates(
     ctx: Context, stream: Stream, group: Group, start: Id, count: int, idle_ms: int
 ) -> tuple[list[tuple[Pending, list[bytes] | None]], Id]:
-    """Up to ``count`` entries that may be claimed or were deleted, and the id to go on with; ID_MIN at the end."""
+    """Return up to ``count`` pending entries that are claimable or deleted, and the next cursor (ID_MIN at the end)."""
     found: list[tuple[Pending, list[bytes] | None]] = []
     for tries, one in enumerate(group.pending(start)):
         if tries == _TRIES_FOR_EACH * count or len(found) == count:

@@ -1,4 +1,4 @@
-"""XINFO: what a stream, its groups and their consumers look like.
+"""XINFO: introspection of streams, consumer groups and consumers.
 
 Source: https://redis.io/docs/latest/commands/xinfo-stream/, version 7.0.
 """
@@ -18,7 +18,7 @@ from raftkv.store.consumers import UNKNOWN, Group
 from raftkv.store.stream import ID_MAX, ID_MIN, Stream, id_text
 
 _FULL_COUNT: Final = 10
-"""XINFO STREAM FULL shows so many entries of everything."""
+"""The default number of items in each list of XINFO STREAM FULL."""
 
 
 def _stream(ctx: Context, argv: Argv) -> Stream:
@@ -29,7 +29,7 @@ def _stream(ctx: Context, argv: Argv) -> Stream:
 
 
 def _lag(ctx: Context, stream: Stream, group: Group) -> int | None:
-    """How many entries the group has not read yet; None where deleted ones make that unknown."""
+    """Return the number of entries that the group has not read yet, or None if deletions make that unknown."""
     if not stream.added:
         return 0
     read = group.read
@@ -45,7 +45,7 @@ def _read(ctx: Context, group: Group) -> int | None:
 @command(
     "XINFO STREAM", arity=-3, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", version=2,
     syntax="key [FULL [COUNT count]]", complexity="O(N) for N / 100 entries",
-    summary="Length, ids, first and last entry of a stream; with FULL its groups and consumers, too.",
+    summary="Get the length, IDs and first and last entries of a stream. FULL adds its groups and consumers.",
 )  # fmt: skip
 def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
     stream, options, count = _stream(ctx, argv), argv[3:], _FULL_COUNT
@@ -76,7 +76,7 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
 
 
 def _tree_nodes(ids: list[bytes], at: int) -> int:
-    """How many nodes Redis' radix tree has for these sorted keys, which agree in their first ``at`` bytes."""
+    """Count the nodes that Redis' radix tree would have for these sorted keys, which share their first ``at`` bytes."""
     if len(ids) < 2:
         return 1 if not ids or at == len(ids[0]) else 2
     shared = next(place for place in range(at, len(ids[0])) if ids[0][place] != ids[-1][place])
@@ -117,7 +117,7 @@ def _full_group(ctx: Context, stream: Stream, name: bytes, most: int | None) -> 
 
 @command(
     "XINFO GROUPS", arity=3, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", version=2, syntax="key",
-    complexity="O(N) for N groups", summary="The consumer groups of a stream, and how far each is behind.",
+    complexity="O(N) for N groups", summary="List the consumer groups of a stream, with their lag.",
 )  # fmt: skip
 def xinfo_groups(ctx: Context, argv: Argv) -> Reply:
     stream = _stream(ctx, argv)
@@ -136,7 +136,7 @@ def xinfo_groups(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "XINFO CONSUMERS", arity=4, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", version=2, syntax="key group",
-    complexity="O(N) for N consumers", summary="The consumers of a group, and for how long each was not seen.",
+    complexity="O(N) for N consumers", summary="List the consumers of a group, with their idle times.",
 )  # fmt: skip
 def xinfo_consumers(ctx: Context, argv: Argv) -> Reply:
     group = _stream(ctx, argv).groups.get(argv[3])
@@ -157,7 +157,7 @@ def xinfo_consumers(ctx: Context, argv: Argv) -> Reply:
     group="stream",
     since="5.0.0",
     version=2,
-    summary="What the sub-commands of XINFO are.",
+    summary="List the XINFO subcommands.",
 )
 def xinfo_help(_ctx: Context, _argv: Argv) -> Reply:
     return [

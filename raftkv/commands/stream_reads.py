@@ -1,8 +1,8 @@
-"""XREAD and XREADGROUP: what is new in several streams, for one reader or shared out among the consumers of a group.
+"""XREAD and XREADGROUP, which read new entries from several streams, alone or as a member of a consumer group.
 
-With BLOCK the machine lets them wait (:mod:`raftkv.machine.waiting`); the functions here answer at once.
+The state machine implements BLOCK (:mod:`raftkv.machine.waiting`). The handlers here always return immediately.
 
-Semantics and texts are those of Redis 7.0: https://redis.io/docs/latest/commands/xreadgroup/
+Semantics and error messages follow Redis 7.0: https://redis.io/docs/latest/commands/xreadgroup/
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from raftkv.store.stream import ID_MAX, ID_MIN, Id, Stream, id_after, id_text
 from raftkv.versions import V4
 
 REPEATED_BYTES_MAX: Final = 16 << 20
-"""The most that streams may hold, added up over their second and later mentions in one command."""
+"""The maximum total size of the streams that one command names repeatedly, counted once per repetition."""
 _NEW: Final = ID_MAX
-"""``>`` of XREADGROUP, which so means the same as the last id there can be."""
+"""The internal value of XREADGROUP's ``>``. The largest possible ID therefore means the same as ``>``."""
 _LENGTHS: Final = {b"BLOCK": 2, b"COUNT": 2, b"GROUP": 3, b"NOACK": 1}
 
 
 def stream_keys(argv: Argv) -> list[bytes]:
-    """The keys of ``... STREAMS key [key ...] id [id ...]``; none where the command refuses its arguments."""
+    """Return the keys of ``... STREAMS key [key ...] id [id ...]``, or none if the arguments are invalid."""
     at = 1
     while at < len(argv):
         word = argv[at].upper()
@@ -52,11 +52,11 @@ class _Options:
     group: bytes | None = None
     consumer: bytes = b""
     acknowledged: bool = False
-    """NOACK."""
+    """Whether NOACK was given."""
 
 
 def _parse_block(raw: bytes) -> int:
-    """For how many milliseconds BLOCK waits; 0: as long as it takes. Raises CommandError."""
+    """Parse the BLOCK timeout in milliseconds, where 0 means forever. Raises CommandError."""
     millis = parse_int(raw, "timeout is not an integer or out of range")
     if millis < 0:
         raise CommandError("timeout is negative")
@@ -99,7 +99,9 @@ def _parse(argv: Argv, *, grouped: bool) -> _Options:
 
 
 def _check_repeats(ctx: Context, keys: list[bytes]) -> None:
-    """Each mention of a stream may copy all of it into the reply. Raises CommandError when repeats make that too much."""
+    """Raise CommandError if large streams are named repeatedly, since each mention may copy a whole stream into the
+    reply.
+    """
     if ctx.version < V4 or len(keys) == 1:
         return
     repeated = [(ctx.db.peek(key), mentions - 1) for key, mentions in Counter(keys).items() if mentions > 1]
@@ -107,14 +109,14 @@ def _check_repeats(ctx: Context, keys: list[bytes]) -> None:
         raise CommandError("a large stream is named more than once, so nothing was read; name each stream once")
 
 
-# ------------------------------------------------------------------ waiting
+# ------------------------------------------------------------------ blocking
 def _alone(argv: Argv, key: bytes) -> Argv:
     keys = stream_keys(argv)
     return [*argv[: -2 * len(keys)], key, argv[keys.index(key) - len(keys)]]
 
 
 def _from_now(ctx: Context, argv: Argv) -> Argv:
-    """``$`` is the last id of the moment in which the client asks."""
+    """Replace each ``$`` with the stream's last ID at the time of the request."""
     keys, resolved = stream_keys(argv), list(argv)
     for at, key in enumerate(keys, -len(keys)):
         if argv[at] == b"$":
@@ -132,7 +134,7 @@ def _group_is_gone(argv: Argv, value: object) -> CommandError | None:
 
 
 def _nothing_back(_argv: Argv, _reply: Reply) -> list[Argv]:
-    """Entries stay in their stream; what a consumer has not got is pending for it, and can be claimed."""
+    """Return no undo commands. Entries stay in the stream, and undelivered entries stay pending and can be claimed."""
     return []
 
 
@@ -143,12 +145,12 @@ def _waiting(*, grouped: bool) -> Blocking:
     )  # fmt: skip
 
 
-# ------------------------------------------------------------------ for one reader
+# ------------------------------------------------------------------ XREAD
 @command(
     "XREAD", arity=-4, flags="readonly blocking movablekeys", group="stream", since="5.0.0", version=2, key_finder=stream_keys,
     syntax="[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]",
     complexity="O(log N + M) for each stream, for M of N entries",
-    summary="Entries of several streams that come after the ids given; $ is the last one there is. BLOCK waits for one.",
+    summary="Read the entries after the given IDs from one or more streams. $ means the last ID. BLOCK waits for new entries.",
     blocking=_waiting(grouped=False),
 )  # fmt: skip
 def xread(ctx: Context, argv: Argv) -> Reply:
@@ -171,13 +173,13 @@ def xread(ctx: Context, argv: Argv) -> Reply:
     return found or NIL_ARRAY
 
 
-# ------------------------------------------------------------------ for a group
+# ------------------------------------------------------------------ XREADGROUP
 @command(
     "XREADGROUP", arity=-7, flags="write blocking movablekeys", group="stream", since="5.0.0", version=2, key_finder=stream_keys,
     syntax="GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]",
     complexity="O(log N + M) for each stream, for M of N entries",
-    summary="Entries that no consumer of the group was given yet (>), or those after an id that are pending for this one. "
-    "BLOCK waits for a new one.", blocking=_waiting(grouped=True),
+    summary="Read entries as a group consumer: new entries with >, or its own pending entries after an ID. "
+    "BLOCK waits for new entries.", blocking=_waiting(grouped=True),
 )  # fmt: skip
 def xreadgroup(ctx: Context, argv: Argv) -> Reply:
     options = _parse(argv, grouped=True)
@@ -209,7 +211,7 @@ def xreadgroup(ctx: Context, argv: Argv) -> Reply:
 
 
 def _given(ctx: Context, stream: Stream, group: Group, consumer: Consumer | None, count: int | None) -> list[Reply]:
-    """What nobody has read, which is pending for ``consumer`` from now on; None: which counts as done."""
+    """Deliver new entries and mark them pending for ``consumer``. With None (NOACK), they count as acknowledged."""
     entries = stream.between(id_after(group.last_id) or ID_MAX, ID_MAX, count)
     for entry_id, _ in entries:
         if group.read != UNKNOWN and not stream.has_deleted_from(entry_id):
@@ -225,7 +227,7 @@ def _given(ctx: Context, stream: Stream, group: Group, consumer: Consumer | None
 def _history(
     ctx: Context, stream: Stream, group: Group, consumer: Consumer, after: Id, count: int | None
 ) -> list[Reply]:
-    """What is pending for the consumer after an id: delivered once more, unless it was deleted."""
+    """Redeliver the consumer's pending entries after an ID. Deleted entries are returned with nil fields."""
     entries: list[Reply] = []
     start = id_after(after) or ID_MIN
     for one in list(islice(group.pending(start, consumer), count)):

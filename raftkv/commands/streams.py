@@ -1,8 +1,8 @@
-"""Streams: adding, reading, removing entries.
+"""Stream commands that add, read and remove entries.
 
-Ids that the server gives are the stamp of the log entry, so that every replica gives the same, and never go back.
+Auto-generated IDs come from the log entry's timestamp, so they are the same on every replica. IDs never decrease.
 
-Semantics and texts are those of Redis 7.0: https://redis.io/docs/latest/commands/?group=stream
+Semantics and error messages follow Redis 7.0: https://redis.io/docs/latest/commands/?group=stream
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ _ENTRY_BYTES_MAX: Final = 1 << 30
 
 
 def shown_entries(entries: list[Entry]) -> list[Reply]:
-    """As clients get them."""
+    """Convert stream entries to their reply form, ``[id, [field, value, ...]]``."""
     return [[id_text(entry_id), words] for entry_id, words in entries]
 
 
 def made(ctx: Context, key: bytes) -> Stream:
-    """A new, empty stream."""
+    """Create an empty stream at ``key`` and return it."""
     stream = Stream()
     ctx.keyspace.has_streams = True
     ctx.db.set(key, stream)
@@ -38,7 +38,7 @@ def made(ctx: Context, key: bytes) -> Stream:
     "XADD", arity=-5, flags="write denyoom fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
     syntax="key [NOMKSTREAM] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]",
     complexity="O(1), and O(N) for N entries that are trimmed",
-    summary="Add an entry to a stream; its id, which with * comes from the time in the log.",
+    summary="Append an entry to a stream. Returns its ID, which * generates from the log timestamp.",
 )  # fmt: skip
 def xadd(ctx: Context, argv: Argv) -> Reply:
     trim = parse_trim(argv, adds=True)
@@ -66,7 +66,7 @@ def xadd(ctx: Context, argv: Argv) -> Reply:
 
 
 def _new_id(ctx: Context, last_id: Id, given: tuple[Id, bool] | None) -> Id:
-    """The id of the next entry. Raises CommandError."""
+    """Return the ID for the next entry. Raises CommandError if it would not exceed ``last_id``."""
     if last_id == ID_MAX:
         raise CommandError("The stream has exhausted the last possible ID, unable to add more items")
     if given is None:
@@ -84,7 +84,7 @@ def _new_id(ctx: Context, last_id: Id, given: tuple[Id, bool] | None) -> Id:
 # ------------------------------------------------------------------ read
 @command(
     "XLEN", arity=2, flags="readonly fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2, syntax="key",
-    summary="How many entries a stream has.",
+    summary="Get the number of entries in a stream.",
 )  # fmt: skip
 def xlen(ctx: Context, argv: Argv) -> Reply:
     stream: Stream | None = ctx.db.typed(argv[1], Stream)
@@ -110,7 +110,7 @@ def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
 @command(
     "XRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
     syntax="key start end [COUNT count]", complexity="O(log N + M) for M of N entries",
-    summary="Entries whose ids are from start to end; ( leaves an end out, - and + are the first and the last.",
+    summary="Get the entries in a range of IDs. ( makes a bound exclusive; - and + are the smallest and largest IDs.",
 )  # fmt: skip
 def xrange(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, reverse=False)
@@ -119,7 +119,7 @@ def xrange(ctx: Context, argv: Argv) -> Reply:
 @command(
     "XREVRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
     syntax="key end start [COUNT count]", complexity="O(log N + M) for M of N entries",
-    summary="XRANGE, the newest entry first.",
+    summary="Like XRANGE, but return the newest entry first.",
 )  # fmt: skip
 def xrevrange(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, reverse=True)
@@ -128,7 +128,7 @@ def xrevrange(ctx: Context, argv: Argv) -> Reply:
 # ------------------------------------------------------------------ remove
 @command(
     "XDEL", arity=-3, flags="write fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2, syntax="key id [id ...]",
-    complexity="O(log N) for each id, of N entries", summary="Remove entries by their ids; how many there were.",
+    complexity="O(log N) for each id, of N entries", summary="Delete stream entries by ID. Returns the number deleted.",
 )  # fmt: skip
 def xdel(ctx: Context, argv: Argv) -> Reply:
     stream: Stream | None = ctx.db.typed(argv[1], Stream)
@@ -143,7 +143,7 @@ def xdel(ctx: Context, argv: Argv) -> Reply:
 @command(
     "XTRIM", arity=-4, flags="write", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
     syntax="key <MAXLEN | MINID> [= | ~] threshold [LIMIT count]", complexity="O(N) for N entries that are removed",
-    summary="Remove the oldest entries: all but threshold, or those below the id threshold. ~ may leave some more.",
+    summary="Remove the oldest entries, down to a length (MAXLEN) or below an ID (MINID). ~ may keep a few more.",
 )  # fmt: skip
 def xtrim(ctx: Context, argv: Argv) -> Reply:
     trim = parse_trim(argv, adds=False)
@@ -158,7 +158,7 @@ def xtrim(ctx: Context, argv: Argv) -> Reply:
 @command(
     "XSETID", arity=-3, flags="write denyoom fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
     syntax="key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]",
-    summary="Set the last id of a stream, above which new ones begin. For programs that copy streams.",
+    summary="Set the last ID of a stream, which new IDs must exceed. Intended for tools that copy streams.",
 )  # fmt: skip
 def xsetid(ctx: Context, argv: Argv) -> Reply:
     last_id, added, deleted_id = parse_id(argv[2]), None, ID_MIN

@@ -1,7 +1,7 @@
-"""Strings: values of up to 512 MiB, with the options of SET and GETEX.
+"""String commands. A string holds up to 512 MiB.
 
-Semantics and texts are those of Redis 7.0: https://redis.io/docs/latest/commands/?group=string
-Every relative time is added to the stamp of the entry (``ctx.now_ms``), so all replicas get the same deadline.
+Semantics and error messages follow Redis 7.0: https://redis.io/docs/latest/commands/?group=string
+Relative times are added to the log entry's timestamp (``ctx.now_ms``), so all replicas compute the same deadline.
 """
 
 from __future__ import annotations
@@ -26,32 +26,32 @@ _TIME_OPTIONS: Final = frozenset((b"EX", b"PX", b"EXAT", b"PXAT"))
 
 @command(
     "GET", arity=2, flags="readonly fast", keys=(1, 1, 1), group="string", since="1.0.0", syntax="key",
-    summary="The string at a key; nil if there is none.",
+    summary="Get the string at a key, or nil if the key does not exist.",
 )  # fmt: skip
 def get(ctx: Context, argv: Argv) -> Reply:
-    # The hot path: one look-up, one check of the type, no helper in between.
+    # Hot path: one lookup and one type check, without helper calls.
     value = ctx.keyspace.databases[ctx.db_index].get(argv[1])
     if value is not None and type(value) is not bytes:
         raise WrongTypeError
     return value
 
 
-# ------------------------------------------------------------------ SET and its relatives
+# ------------------------------------------------------------------ SET and its variants
 @dataclass(frozen=True, slots=True)
 class _Options:
-    """The optional words of SET and GETEX, at most one of the expiry words."""
+    """The options of SET and GETEX. At most one expiry option is allowed."""
 
     condition: bytes = b""
-    """NX, XX or nothing."""
+    """The condition: NX, XX or empty."""
     get: bool = False
     time_word: bytes = b""
-    """EX, PX, EXAT, PXAT, KEEPTTL, PERSIST or nothing."""
+    """The expiry option: EX, PX, EXAT, PXAT, KEEPTTL, PERSIST or empty."""
     time_raw: bytes | None = None
-    """What follows EX, PX, EXAT or PXAT."""
+    """The unparsed argument of EX, PX, EXAT or PXAT."""
 
 
 def _parse_options(words: list[bytes], *, flag_words: frozenset[bytes]) -> _Options:
-    """Parse what follows the value; ``flag_words`` are the words without a value that this command knows."""
+    """Parse the options of SET or GETEX. ``allowed_flags`` lists the command's options that take no argument."""
     condition = time_word = b""
     time_raw: bytes | None = None
     get_old = False
@@ -80,7 +80,7 @@ _SET_FLAG_WORDS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
 
 @command(
     "SET", arity=-3, flags="write denyoom", keys=(1, 1, 1), group="string", since="1.0.0", syntax=_SET_SYNTAX,
-    summary="Store a string in place of whatever the key held, with a time to live and on conditions if so wished.",
+    summary="Set a key to a string, overwriting any type, with an optional TTL and condition.",
 )  # fmt: skip
 def set_(ctx: Context, argv: Argv) -> Reply:
     if len(argv) == 3:
@@ -109,7 +109,7 @@ def _set_with_options(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "SETNX", arity=3, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="1.0.0", syntax="key value",
-    summary="SET with NX: store a string unless the key exists; 1 if it did not.",
+    summary="Set a key only if it does not exist. Returns 1 if it was set.",
 )  # fmt: skip
 def setnx(ctx: Context, argv: Argv) -> Reply:
     if argv[1] in ctx.db:
@@ -120,7 +120,7 @@ def setnx(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "SETEX", arity=4, flags="write denyoom", keys=(1, 1, 1), group="string", since="2.0.0", syntax="key seconds value",
-    summary="SET with EX: store a string that expires so many seconds from now.",
+    summary="Set a key to a string with a TTL in seconds.",
 )  # fmt: skip
 def setex(ctx: Context, argv: Argv) -> Reply:
     at_ms = parse_expiry(argv[2], b"EX", ctx.now_ms, "setex")
@@ -132,7 +132,7 @@ def setex(ctx: Context, argv: Argv) -> Reply:
 @command(
     "PSETEX", arity=4, flags="write denyoom", keys=(1, 1, 1), group="string", since="2.6.0",
     syntax="key milliseconds value",
-    summary="SET with PX: store a string that expires so many milliseconds from now.",
+    summary="Set a key to a string with a TTL in milliseconds.",
 )  # fmt: skip
 def psetex(ctx: Context, argv: Argv) -> Reply:
     at_ms = parse_expiry(argv[2], b"PX", ctx.now_ms, "psetex")
@@ -143,7 +143,7 @@ def psetex(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "GETSET", arity=3, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="1.0.0", syntax="key value",
-    summary="SET with GET: store a string; what the key held before.",
+    summary="Set a key to a string and return its previous value.",
 )  # fmt: skip
 def getset(ctx: Context, argv: Argv) -> Reply:
     old = ctx.db.typed(argv[1], bytes)
@@ -153,7 +153,7 @@ def getset(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "GETDEL", arity=2, flags="write fast", keys=(1, 1, 1), group="string", since="6.2.0", syntax="key",
-    summary="The string at a key, which is removed.",
+    summary="Get the string at a key and delete the key.",
 )  # fmt: skip
 def getdel(ctx: Context, argv: Argv) -> Reply:
     old = ctx.db.typed(argv[1], bytes)
@@ -164,7 +164,7 @@ def getdel(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "GETEX", arity=-2, flags="write fast", keys=(1, 1, 1), group="string", since="6.2.0", syntax=_GETEX_SYNTAX,
-    summary="The string at a key, whose time to live is changed or taken away.",
+    summary="Get the string at a key and optionally set or remove its TTL.",
 )  # fmt: skip
 def getex(ctx: Context, argv: Argv) -> Reply:
     options = _parse_options(argv[2:], flag_words=frozenset((b"PERSIST",)))
@@ -182,7 +182,7 @@ def getex(ctx: Context, argv: Argv) -> Reply:
 # ------------------------------------------------------------------ many keys
 @command(
     "MGET", arity=-2, flags="readonly fast", keys=(1, -1, 1), group="string", since="1.0.0", syntax="key [key ...]",
-    complexity="O(N)", summary="The strings at several keys; nil for a key that is missing or holds another type.",
+    complexity="O(N)", summary="Get the strings at several keys, with nil for each key that is missing or holds another type.",
 )  # fmt: skip
 def mget(ctx: Context, argv: Argv) -> Reply:
     find = ctx.db.get
@@ -193,7 +193,7 @@ def mget(ctx: Context, argv: Argv) -> Reply:
 @command(
     "MSET", arity=-3, flags="write denyoom", keys=(1, -1, 2), group="string", since="1.0.1",
     syntax="key value [key value ...]", complexity="O(N)",
-    summary="Store strings at several keys in one step.",
+    summary="Set several keys atomically.",
 )  # fmt: skip
 def mset(ctx: Context, argv: Argv) -> Reply:
     _check_pairs(argv, "mset")
@@ -206,7 +206,7 @@ def mset(ctx: Context, argv: Argv) -> Reply:
 @command(
     "MSETNX", arity=-3, flags="write denyoom", keys=(1, -1, 2), group="string", since="1.0.1",
     syntax="key value [key value ...]", complexity="O(N)",
-    summary="Store strings at several keys unless one of them exists; 1 if none did.",
+    summary="Set several keys atomically, only if none of them exists. Returns 1 if they were set.",
 )  # fmt: skip
 def msetnx(ctx: Context, argv: Argv) -> Reply:
     _check_pairs(argv, "msetnx")
@@ -234,7 +234,7 @@ def _check_length(length: int) -> None:
 @command(
     "APPEND", arity=3, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="2.0.0", syntax="key value",
     complexity="O(N) in the length of the whole string, which is copied",
-    summary="Append bytes to the string at a key; its new length.",
+    summary="Append bytes to a string. Returns the new length.",
 )  # fmt: skip
 def append(ctx: Context, argv: Argv) -> Reply:
     key, tail = argv[1], argv[2]
@@ -249,7 +249,7 @@ def append(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "STRLEN", arity=2, flags="readonly fast", keys=(1, 1, 1), group="string", since="2.2.0", syntax="key",
-    summary="How many bytes the string at a key has.",
+    summary="Get the length of a string in bytes.",
 )  # fmt: skip
 def strlen(ctx: Context, argv: Argv) -> Reply:
     return len(ctx.db.typed(argv[1], bytes) or b"")
@@ -257,13 +257,13 @@ def strlen(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "GETRANGE", arity=4, flags="readonly", keys=(1, 1, 1), group="string", since="2.4.0", syntax="key start end",
-    complexity="O(N) in the length of the answer",
-    summary="The bytes of a string from start to end, both included; negative: from the end.",
+    complexity="O(N) in the length of the reply",
+    summary="Get an inclusive byte range of a string. Negative offsets count from the end.",
 )  # fmt: skip
 @command(
     "SUBSTR", arity=4, flags="readonly", keys=(1, 1, 1), group="string", since="1.0.0", syntax="key start end",
-    complexity="O(N) in the length of the answer",
-    summary="The old name of GETRANGE.",
+    complexity="O(N) in the length of the reply",
+    summary="Former name of GETRANGE.",
 )  # fmt: skip
 def getrange(ctx: Context, argv: Argv) -> Reply:
     start, end = parse_int(argv[2]), parse_int(argv[3])
@@ -279,7 +279,7 @@ def getrange(ctx: Context, argv: Argv) -> Reply:
 @command(
     "SETRANGE", arity=4, flags="write denyoom", keys=(1, 1, 1), group="string", since="2.2.0",
     syntax="key offset value", complexity="O(N) in the length of the whole string, which is copied",
-    summary="Put bytes into a string from an offset on, after zero bytes where it was shorter; its new length.",
+    summary="Overwrite part of a string at an offset, padding with zero bytes if needed. Returns the new length.",
 )  # fmt: skip
 def setrange(ctx: Context, argv: Argv) -> Reply:
     key, patch = argv[1], argv[3]

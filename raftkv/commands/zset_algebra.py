@@ -1,7 +1,7 @@
-"""Unions, intersections and differences of sorted sets and sets (whose members count as having score 1).
+"""Union, intersection and difference of sorted sets. Members of plain sets count as having score 1.
 
-All forms share one grammar and one pass: read the inputs, then the options, then fold. The inputs of unions and
-intersections are folded from the smallest to the largest, as Redis does: sums of three floats depend on the order.
+All variants share one parser and one sequence: read the inputs, parse the options, then fold. Unions and intersections
+fold their inputs from smallest to largest, as Redis does, because floating-point sums depend on the order.
 
 Source: https://redis.io/docs/latest/commands/zunion/, version 7.0.
 """
@@ -26,14 +26,14 @@ from raftkv.store.zset import ZSet
 
 Aggregate: TypeAlias = Callable[[float, float], float]
 Folded: TypeAlias = "dict[bytes, float]"
-"""Member to score, in no order that may be observed."""
+"""Scores by member. The dict's order must never be observable."""
 
 SET_SCORE: Final = 1.0
 """The score of a member of a plain set."""
 
 
 class Form(Enum):
-    """How a command is spelled and what it answers."""
+    """The command variant: return the result, store it, or count it."""
 
     REPLY = "reply"
     STORE = "store"
@@ -42,43 +42,43 @@ class Form(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A parsed command. ``inputs`` and ``weights`` go together."""
+    """A parsed command. ``inputs`` and ``weights`` are parallel lists."""
 
     inputs: list[Mapping[bytes, float]]
     weights: list[float]
     aggregate: Aggregate
     with_scores: bool
     limit: int
-    """ZINTERCARD stops counting here; 0: never."""
+    """The count at which ZINTERCARD stops, or 0 for no limit."""
 
 
 # -------------------------------------------------------------------- aggregates
 def _sum(one: float, two: float) -> float:
-    """Infinity and its opposite add up to 0, as in Redis."""
+    """Add two scores. Opposite infinities sum to 0, as in Redis."""
     total = one + two
     return 0.0 if math.isnan(total) else total
 
 
 def _least(one: float, two: float) -> float:
-    return two if two < one else one  # noqa: FURB136 -- says which of the two stays when one is not a number
+    return two if two < one else one  # noqa: FURB136 -- makes explicit which operand wins with NaN
 
 
 def _greatest(one: float, two: float) -> float:
-    return two if two > one else one  # noqa: FURB136 -- says which of the two stays when one is not a number
+    return two if two > one else one  # noqa: FURB136 -- makes explicit which operand wins with NaN
 
 
 _AGGREGATES: Final[dict[bytes, Aggregate]] = {b"SUM": _sum, b"MIN": _least, b"MAX": _greatest}
 
 
 def _weighed(score: float, weight: float) -> float:
-    """Infinity times 0 is 0, as in Redis."""
+    """Multiply a score by a weight. Infinity times 0 is 0, as in Redis."""
     product = score * weight
     return 0.0 if math.isnan(product) else product
 
 
 # -------------------------------------------------------------------- parsing
 def _scores_at(ctx: Context, key: bytes) -> Mapping[bytes, float]:
-    """Member to score of a sorted set or a set, empty if there is none. Raises WrongTypeError."""
+    """Return the scores by member of a sorted set or set, empty for a missing key. Raises WrongTypeError."""
     found = ctx.db.get(key)
     if found is None:
         return {}
@@ -90,7 +90,9 @@ def _scores_at(ctx: Context, key: bytes) -> Mapping[bytes, float]:
 
 
 def _parse(ctx: Context, argv: Argv, at: int, form: Form, *, weighted: bool) -> Request:
-    """``numkeys key [key ...] [options]`` from ``argv[at]`` on. Raises CommandError in Redis' order of checks."""
+    """Parse ``numkeys key [key ...] [options]`` at ``argv[at]``. Raises CommandError, checking in the same order as
+    Redis.
+    """
     numkeys = parse_int(argv[at])
     if numkeys < 1:
         raise CommandError(f"at least 1 input key is needed for '{argv[0].decode().lower()}' command")
@@ -126,7 +128,7 @@ def _parse_options(inputs: list[Mapping[bytes, float]], words: list[bytes], form
 
 # -------------------------------------------------------------------- folding
 def _by_size(request: Request) -> list[tuple[Mapping[bytes, float], float]]:
-    """Inputs with weights, smallest first; equal sizes stay in the order of the keys."""
+    """Return (input, weight) pairs, smallest input first. Inputs of equal size keep their argument order."""
     return sorted(zip(request.inputs, request.weights, strict=True), key=lambda pair: len(pair[0]))
 
 
@@ -144,7 +146,7 @@ def _intersection(request: Request) -> Folded:
     (smallest, weight), *others = _by_size(request)
     folded = {member: _weighed(score, weight) for member, score in smallest.items()}
     for scores, weight in others:
-        # A product that is not a number is not replaced here, only a sum that is: as in Redis.
+        # As in Redis, a NaN product is not replaced by 0 here; only a NaN sum is.
         folded = {
             member: request.aggregate(value, scores[member] * weight)
             for member, value in folded.items()
@@ -181,16 +183,16 @@ def _store(ctx: Context, argv: Argv, fold: Fold) -> Reply:
 
 
 def stored_keys(argv: Argv) -> list[bytes]:
-    """The keys of ``COMMAND destination numkeys key [key ...] ...``."""
+    """Return the keys of ``COMMAND destination numkeys key [key ...] ...``."""
     return [argv[1], *counted_keys(argv[1:])]
 
 
 # -------------------------------------------------------------------- commands
 @command(
     "ZUNION", arity=-3, flags="readonly movablekeys", group="sorted-set", since="6.2.0", key_finder=counted_keys,
-    summary="What is in at least one of several sorted sets, the scores put together.",
+    summary="Get the union of sorted sets, aggregating the scores.",
     syntax="numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]",
-    complexity="O(N + M log M) for N members in all inputs together and M in the answer",
+    complexity="O(N + M log M) for N members in all inputs together and M in the result",
 )  # fmt: skip
 def zunion(ctx: Context, argv: Argv) -> Reply:
     return _answer(ctx, argv, _union)
@@ -198,9 +200,9 @@ def zunion(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZINTER", arity=-3, flags="readonly movablekeys", group="sorted-set", since="6.2.0", key_finder=counted_keys,
-    summary="What all of several sorted sets have in common, the scores put together.",
+    summary="Get the intersection of sorted sets, aggregating the scores.",
     syntax="numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]",
-    complexity="O(N K + M log M) for K inputs, the smallest of N members, and M members in the answer",
+    complexity="O(N K + M log M) for K inputs, the smallest of N members, and M members in the result",
 )  # fmt: skip
 def zinter(ctx: Context, argv: Argv) -> Reply:
     return _answer(ctx, argv, _intersection)
@@ -208,9 +210,9 @@ def zinter(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZDIFF", arity=-3, flags="readonly movablekeys", group="sorted-set", since="6.2.0", key_finder=counted_keys,
-    summary="What is in the first of several sorted sets and in none of the others.",
+    summary="Get the members of the first sorted set that are in none of the other sets.",
     syntax="numkeys key [key ...] [WITHSCORES]",
-    complexity="O(N + M log M) for N members in all inputs together and M in the answer",
+    complexity="O(N + M log M) for N members in all inputs together and M in the result",
 )  # fmt: skip
 def zdiff(ctx: Context, argv: Argv) -> Reply:
     return _answer(ctx, argv, _difference)
@@ -219,7 +221,7 @@ def zdiff(ctx: Context, argv: Argv) -> Reply:
 @command(
     "ZUNIONSTORE", arity=-4, flags="write denyoom movablekeys", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
     key_finder=stored_keys,
-    summary="Store what ZUNION answers in place of what the destination held; how many members.",
+    summary="Store the union of sorted sets, overwriting the destination. Returns its size.",
     syntax="destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>]",
     complexity="O(N) for N members in all inputs together",
 )  # fmt: skip
@@ -230,7 +232,7 @@ def zunionstore(ctx: Context, argv: Argv) -> Reply:
 @command(
     "ZINTERSTORE", arity=-4, flags="write denyoom movablekeys", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
     key_finder=stored_keys,
-    summary="Store what ZINTER answers in place of what the destination held; how many members.",
+    summary="Store the intersection of sorted sets, overwriting the destination. Returns its size.",
     syntax="destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>]",
     complexity="O(N K) for K inputs, the smallest of N members",
 )  # fmt: skip
@@ -241,7 +243,7 @@ def zinterstore(ctx: Context, argv: Argv) -> Reply:
 @command(
     "ZDIFFSTORE", arity=-4, flags="write denyoom movablekeys", keys=(1, 1, 1), group="sorted-set", since="6.2.0",
     key_finder=stored_keys,
-    summary="Store what ZDIFF answers in place of what the destination held; how many members.",
+    summary="Store the difference of sorted sets, overwriting the destination. Returns its size.",
     syntax="destination numkeys key [key ...]",
     complexity="O(N) for N members in all inputs together",
 )  # fmt: skip
@@ -251,7 +253,7 @@ def zdiffstore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZINTERCARD", arity=-3, flags="readonly movablekeys", group="sorted-set", since="7.0.0", key_finder=counted_keys,
-    summary="How many members all of several sorted sets have in common, counted up to the limit.",
+    summary="Count the members in the intersection of sorted sets, up to an optional limit.",
     syntax="numkeys key [key ...] [LIMIT limit]",
     complexity="O(N K) for K inputs, the smallest of N members",
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Ranges of scores and of members, as the sorted set commands take them.
+"""Parsing of score ranges and lexicographic ranges for sorted set commands.
 
 Source: https://redis.io/docs/latest/commands/zrange/, version 7.0.
 """
@@ -16,7 +16,9 @@ _NOTHING = LexRange(b"", b"", low_open=True, high_open=True)
 
 
 def _parse_score_bound(raw: bytes) -> tuple[float, bool]:
-    """The bound and whether it is excluded. As with C's strtod: nothing is 0, leading spaces and overflow are fine."""
+    """Parse a score bound into (value, exclusive). As with C's strtod, empty text is 0, and leading spaces and overflow
+    are allowed.
+    """
     is_open = raw.startswith(b"(")
     text = raw[is_open:].lstrip(_C_SPACES).partition(b"\x00")[0]
     if not text:
@@ -28,7 +30,7 @@ def _parse_score_bound(raw: bytes) -> tuple[float, bool]:
 
 
 def _parse_out_of_range(text: bytes) -> float:
-    """What a decimal that a score may not be (too large, too small) means as a bound: infinity, or 0."""
+    """Parse a decimal that is too large or too small for a score. As a bound, it means infinity or 0."""
     try:
         value = float(text)
     except ValueError:
@@ -39,7 +41,7 @@ def _parse_out_of_range(text: bytes) -> float:
 
 
 def parse_score_range(low: bytes, high: bytes) -> ScoreRange:
-    """``1.5``, ``(1.5`` (excluded), ``-inf``, ``+inf``. Raises CommandError."""
+    """Parse score bounds such as ``1.5``, ``(1.5`` (exclusive), ``-inf`` and ``+inf``. Raises CommandError."""
     low_bound, low_open = _parse_score_bound(low)
     high_bound, high_open = _parse_score_bound(high)
     return ScoreRange(low_bound, high_bound, low_open, high_open)
@@ -51,7 +53,9 @@ def _check_lex_bound(raw: bytes) -> None:
 
 
 def parse_lex_range(low: bytes, high: bytes) -> LexRange:
-    """``[a``, ``(a`` (excluded), ``-`` (below all), ``+`` (above all). Raises CommandError."""
+    """Parse lexicographic bounds: ``[a`` (inclusive), ``(a`` (exclusive), ``-`` and ``+`` (unbounded). Raises
+    CommandError.
+    """
     for raw in (low, high):
         _check_lex_bound(raw)
     if low == b"+" or high == b"-":

@@ -1,6 +1,6 @@
-"""Ranges of sorted sets: ZRANGE with its older spellings, ZRANGESTORE, and removing by range.
+"""Sorted set range commands: ZRANGE and its older variants, ZRANGESTORE and ZREMRANGEBY*.
 
-A range of any kind is first turned into a span of ranks, then cut by LIMIT, then read or removed.
+Every range is first converted to a span of ranks, then narrowed by LIMIT, then read or removed.
 
 Source: https://redis.io/docs/latest/commands/zrange/, version 7.0.
 """
@@ -21,7 +21,7 @@ from raftkv.store.zset import LexRange, ScoreRange, ZSet
 
 
 class By(Enum):
-    """What the two bounds of a range are."""
+    """The kind of bounds that a range has: ranks, scores or members."""
 
     RANK = "rank"
     SCORE = "score"
@@ -30,7 +30,7 @@ class By(Enum):
 
 @dataclass(frozen=True, slots=True)
 class RankRange:
-    """Ranks in the direction of reading, both included; negative ones count from the end."""
+    """An inclusive range of ranks in reading direction. Negative ranks count from the end."""
 
     first: int
     last: int
@@ -41,14 +41,14 @@ Wanted: TypeAlias = RankRange | ScoreRange | LexRange
 
 @dataclass(slots=True)
 class _Options:
-    """What follows the bounds. ``by`` and ``reverse`` are None until a word, or the command's name, says them."""
+    """The options of a range command. ``by`` and ``reverse`` are None until an option or the command name sets them."""
 
     by: By | None = None
     reverse: bool | None = None
     with_scores: bool = False
     offset: int = 0
     limit: int = -1
-    """Negative: all."""
+    """The LIMIT count. A negative value means no limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,11 +62,11 @@ class Query:
     limit: int
 
     def select(self, zset: ZSet) -> list[tuple[bytes, float]]:
-        """Members and scores in the order asked for."""
+        """Return the matching members and scores in the requested order."""
         return zset.slice(*self._span(zset), reverse=self.reverse)
 
     def _span(self, zset: ZSet) -> tuple[int, int]:
-        """The span with LIMIT applied; ranks know no LIMIT, and a negative offset skips everything."""
+        """Return the span of ranks after LIMIT. Rank ranges have no LIMIT, and a negative offset skips everything."""
         if isinstance(self.wanted, RankRange):
             return span_of(zset, self.wanted, reverse=self.reverse)
         skip = self.offset if 0 <= self.offset < len(zset) else len(zset)
@@ -81,7 +81,7 @@ class Query:
 
 
 def span_of(zset: ZSet, wanted: Wanted, *, reverse: bool = False) -> tuple[int, int]:
-    """The span of ascending ranks that ``wanted`` means in ``zset``; with ``reverse``, ranks count from the highest."""
+    """Convert ``bounds`` to a span of ascending ranks. With ``reverse``, rank bounds count from the highest score."""
     if isinstance(wanted, ScoreRange):
         return zset.span_of_scores(wanted)
     if isinstance(wanted, LexRange):
@@ -125,7 +125,7 @@ def _parse_wanted(by: By, low: bytes, high: bytes) -> Wanted:
 
 
 def _parse(words: list[bytes], options: _Options, *, store: bool = False) -> Query:
-    """``min max [options]``. Raises CommandError."""
+    """Parse ``min max [options]``. Raises CommandError."""
     _parse_options(words[2:], options, store=store)
     by, reverse = options.by or By.RANK, bool(options.reverse)
     if options.limit != -1 and by is By.RANK:
@@ -145,9 +145,9 @@ def _range(ctx: Context, argv: Argv, options: _Options) -> Reply:
 # -------------------------------------------------------------------- read
 @command(
     "ZRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
-    summary="The members from start to stop: by rank, by score or in byte order.",
+    summary="Get a range of members by rank, by score or lexicographically.",
     syntax="key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]",
-    complexity="O(log N + M) for M of N members answered",
+    complexity="O(log N + M) for M of N members returned",
 )  # fmt: skip
 def zrange(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, _Options())
@@ -155,9 +155,9 @@ def zrange(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZREVRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
-    summary="The members from one rank to another, counted from the highest score.",
+    summary="Get a range of members by rank, highest score first.",
     syntax="key start stop [WITHSCORES]",
-    complexity="O(log N + M) for M of N members answered",
+    complexity="O(log N + M) for M of N members returned",
 )  # fmt: skip
 def zrevrange(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, _Options(by=By.RANK, reverse=True))
@@ -165,9 +165,9 @@ def zrevrange(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZRANGEBYSCORE", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="1.0.5",
-    summary="The members with a score from min to max, lowest first.",
+    summary="Get the members within a score range, lowest score first.",
     syntax="key min max [WITHSCORES] [LIMIT offset count]",
-    complexity="O(log N + M) for M of N members answered",
+    complexity="O(log N + M) for M of N members returned",
 )  # fmt: skip
 def zrangebyscore(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, _Options(by=By.SCORE, reverse=False))
@@ -175,9 +175,9 @@ def zrangebyscore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZREVRANGEBYSCORE", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="2.2.0",
-    summary="The members with a score from max down to min, highest first.",
+    summary="Get the members within a score range, highest score first.",
     syntax="key max min [WITHSCORES] [LIMIT offset count]",
-    complexity="O(log N + M) for M of N members answered",
+    complexity="O(log N + M) for M of N members returned",
 )  # fmt: skip
 def zrevrangebyscore(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, _Options(by=By.SCORE, reverse=True))
@@ -185,9 +185,9 @@ def zrevrangebyscore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZRANGEBYLEX", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="2.8.9",
-    summary="The members from min to max in byte order, where all scores are equal.",
+    summary="Get the members within a lexicographic range. All scores must be equal.",
     syntax="key min max [LIMIT offset count]",
-    complexity="O(log N + M) for M of N members answered",
+    complexity="O(log N + M) for M of N members returned",
 )  # fmt: skip
 def zrangebylex(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, _Options(by=By.LEX, reverse=False))
@@ -195,9 +195,9 @@ def zrangebylex(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZREVRANGEBYLEX", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="2.8.9",
-    summary="The members from max down to min in byte order, where all scores are equal.",
+    summary="Get the members within a lexicographic range, in reverse order. All scores must be equal.",
     syntax="key max min [LIMIT offset count]",
-    complexity="O(log N + M) for M of N members answered",
+    complexity="O(log N + M) for M of N members returned",
 )  # fmt: skip
 def zrevrangebylex(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, _Options(by=By.LEX, reverse=True))
@@ -206,7 +206,7 @@ def zrevrangebylex(ctx: Context, argv: Argv) -> Reply:
 # -------------------------------------------------------------------- write
 @command(
     "ZRANGESTORE", arity=-5, flags="write denyoom", keys=(1, 2, 1), group="sorted-set", since="6.2.0",
-    summary="Store what ZRANGE answers in place of what the destination held; how many members.",
+    summary="Store the result of ZRANGE, overwriting the destination. Returns its size.",
     syntax="dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]",
     complexity="O(log N + M) for M of N members stored",
 )  # fmt: skip
@@ -230,7 +230,7 @@ def _remove(ctx: Context, key: bytes, wanted: Wanted) -> Reply:
 
 @command(
     "ZREMRANGEBYRANK", arity=4, flags="write", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
-    summary="Remove the members from one rank to another; how many there were.",
+    summary="Remove the members within a rank range. Returns the number removed.",
     syntax="key start stop",
     complexity="O(log N + M) for M of N members removed",
 )  # fmt: skip
@@ -240,7 +240,7 @@ def zremrangebyrank(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZREMRANGEBYSCORE", arity=4, flags="write", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
-    summary="Remove the members with a score from min to max; how many there were.",
+    summary="Remove the members within a score range. Returns the number removed.",
     syntax="key min max",
     complexity="O(log N + M) for M of N members removed",
 )  # fmt: skip
@@ -250,7 +250,7 @@ def zremrangebyscore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZREMRANGEBYLEX", arity=4, flags="write", keys=(1, 1, 1), group="sorted-set", since="2.8.9",
-    summary="Remove the members from min to max in byte order, where all scores are equal; how many there were.",
+    summary="Remove the members within a lexicographic range, where all scores are equal. Returns the number removed.",
     syntax="key min max",
     complexity="O(log N + M) for M of N members removed",
 )  # fmt: skip

@@ -1,6 +1,6 @@
-"""Sorted sets, member by member: adding, scores, ranks, counts, popping, drawing, scanning.
+"""Sorted set commands on individual members: add, remove, score, rank, count, pop, sample and scan.
 
-Ranges are in :mod:`raftkv.commands.zset_ranges`, unions and the like in :mod:`raftkv.commands.zset_algebra`.
+Range commands are in :mod:`raftkv.commands.zset_ranges`, and set operations in :mod:`raftkv.commands.zset_algebra`.
 
 Source: https://redis.io/docs/latest/commands/?group=sorted-set, version 7.0.
 """
@@ -24,11 +24,11 @@ from raftkv.protocol.replies import NIL_ARRAY, Pairs, Reply
 from raftkv.store.zset import ZSet
 
 WHOLE_MAX: Final = 2.0**62
-"""Up to here Redis' compact encoding holds a whole score as an integer, which shows in ZSCAN."""
+"""The largest integral score that Redis' compact encoding stores as an integer, which affects how ZSCAN prints it."""
 
 
 def zset_at(ctx: Context, key: bytes) -> ZSet | None:
-    """The sorted set at ``key``; None if there is none. Raises WrongTypeError."""
+    """Return the sorted set at ``key``, or None if the key is missing. Raises WrongTypeError."""
     found: ZSet | None = ctx.db.typed(key, ZSet)
     return found
 
@@ -39,7 +39,7 @@ _ADD_WORDS: Final = frozenset({b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"})
 
 @dataclass(frozen=True, slots=True)
 class _AddOptions:
-    """The words between key and scores."""
+    """The flags of ZADD."""
 
     nx: bool = False
     """Only add."""
@@ -50,12 +50,12 @@ class _AddOptions:
     lt: bool = False
     """Update only to a lesser score."""
     ch: bool = False
-    """Count what was updated, too."""
+    """Count updated members as well as added members."""
     incr: bool = False
     """Scores are increments."""
 
     def check(self, pairs: int) -> None:
-        """Raise CommandError when the options exclude each other or the number of pairs."""
+        """Raise CommandError if the flags conflict with each other or with the number of score-member pairs."""
         if self.nx and self.xx:
             raise CommandError("XX and NX options at the same time are not compatible")
         if (self.gt + self.lt + self.nx) > 1:
@@ -64,9 +64,10 @@ class _AddOptions:
             raise CommandError("INCR option supports a single increment-element pair")
 
     def score(self, before: float | None, given: float) -> float | None:
-        """The score to store for a member that has score ``before`` (None: not there); None: leave it.
+        """Return the score to store, or None to leave the member alone. ``before`` is its current score, None if
+        absent.
 
-        Raises CommandError when an increment of infinity by its opposite is not a number.
+        Raises CommandError if adding opposite infinities gives NaN.
         """
         if before is None:
             return None if self.xx else given
@@ -113,12 +114,12 @@ def _add(ctx: Context, argv: Argv, *, incr: bool) -> Reply:
     score: float | None = None
     for member, given in pairs:
         before = target.score(member)
-        # Only INCR can raise here, and INCR has one pair: nothing was changed before.
+        # Only INCR can raise here, and it takes a single pair, so nothing has been changed yet.
         score = options.score(before, given)
         if score is None:
             continue
         if score == before:
-            if ctx.db.eventual:  # still a write there: it wins over a concurrent removal
+            if ctx.db.eventual:  # an unchanged score is still a CRDT write, which wins over a concurrent removal
                 target.add(member, score)
             continue
         target.add(member, score)
@@ -136,9 +137,9 @@ def _add(ctx: Context, argv: Argv, *, incr: bool) -> Reply:
 
 @command(
     "ZADD", arity=-4, flags="write denyoom fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
-    summary="Put members with scores into a sorted set, or change their scores; how many are new.",
+    summary="Add members to a sorted set or update their scores. Returns the number added.",
     syntax="key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]",
-    complexity="O(log N) for each member put among N",
+    complexity="O(log N) for each member added to a set of N",
 )  # fmt: skip
 def zadd(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv, incr=False)
@@ -146,7 +147,7 @@ def zadd(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZINCRBY", arity=4, flags="write denyoom fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
-    summary="Add to a member's score; a missing one counts as 0.",
+    summary="Increment the score of a member. A missing member counts as 0.",
     syntax="key increment member", complexity="O(log N) for N members",
 )  # fmt: skip
 def zincrby(ctx: Context, argv: Argv) -> Reply:
@@ -155,9 +156,9 @@ def zincrby(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZREM", arity=-3, flags="write fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
-    summary="Take members out of a sorted set; how many there were.",
+    summary="Remove members from a sorted set. Returns the number removed.",
     syntax="key member [member ...]",
-    complexity="O(M log N) for M words and N members",
+    complexity="O(M log N) for M arguments and N members",
 )  # fmt: skip
 def zrem(ctx: Context, argv: Argv) -> Reply:
     key = argv[1]
@@ -173,7 +174,7 @@ def zrem(ctx: Context, argv: Argv) -> Reply:
 # -------------------------------------------------------------------- look up
 @command(
     "ZSCORE", arity=3, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
-    summary="The score of a member; nil if it is missing.",
+    summary="Get the score of a member, or nil if it does not exist.",
     syntax="key member",
 )  # fmt: skip
 def zscore(ctx: Context, argv: Argv) -> Reply:
@@ -183,8 +184,8 @@ def zscore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZMSCORE", arity=-3, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="6.2.0",
-    summary="The score of each of several members; nil for a missing one.",
-    syntax="key member [member ...]", complexity="O(N) for N members asked for",
+    summary="Get the scores of several members, with nil for each missing member.",
+    syntax="key member [member ...]", complexity="O(N) for N members requested",
 )  # fmt: skip
 def zmscore(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1])
@@ -193,7 +194,7 @@ def zmscore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZCARD", arity=2, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
-    summary="How many members a sorted set has.",
+    summary="Get the number of members in a sorted set.",
     syntax="key",
 )  # fmt: skip
 def zcard(ctx: Context, argv: Argv) -> Reply:
@@ -203,7 +204,7 @@ def zcard(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZRANK", arity=3, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
-    summary="How many members stand before one, lowest score first; nil if it is missing.",
+    summary="Get the rank of a member, lowest score first, or nil if it does not exist.",
     syntax="key member", complexity="O(log N) for N members",
 )  # fmt: skip
 def zrank(ctx: Context, argv: Argv) -> Reply:
@@ -213,7 +214,7 @@ def zrank(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZREVRANK", arity=3, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
-    summary="How many members stand before one, highest score first; nil if it is missing.",
+    summary="Get the rank of a member, highest score first, or nil if it does not exist.",
     syntax="key member", complexity="O(log N) for N members",
 )  # fmt: skip
 def zrevrank(ctx: Context, argv: Argv) -> Reply:
@@ -224,7 +225,7 @@ def zrevrank(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZCOUNT", arity=4, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
-    summary="How many members have a score from min to max.",
+    summary="Count the members within a score range.",
     syntax="key min max", complexity="O(log N) for N members",
 )  # fmt: skip
 def zcount(ctx: Context, argv: Argv) -> Reply:
@@ -236,7 +237,7 @@ def zcount(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZLEXCOUNT", arity=4, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="2.8.9",
-    summary="How many members stand from min to max in byte order, where all scores are equal.",
+    summary="Count the members within a lexicographic range. All scores must be equal.",
     syntax="key min max", complexity="O(log N) for N members",
 )  # fmt: skip
 def zlexcount(ctx: Context, argv: Argv) -> Reply:
@@ -248,7 +249,7 @@ def zlexcount(ctx: Context, argv: Argv) -> Reply:
 
 # -------------------------------------------------------------------- pop
 def pop_from(ctx: Context, key: bytes, zset: ZSet, count: int, *, lowest: bool) -> list[tuple[bytes, float]]:
-    """Members with scores, the outermost first."""
+    """Pop up to ``count`` of the lowest or highest members and return them with their scores, in pop order."""
     popped = zset.pop_min(count) if lowest else zset.pop_max(count)
     if popped:
         ctx.db.touch_or_drop(key, zset)
@@ -265,13 +266,13 @@ def _pop(ctx: Context, argv: Argv, *, lowest: bool) -> Reply:
     if zset is None:
         return []
     popped = pop_from(ctx, key, zset, count, lowest=lowest)
-    # RESP3 clients get pairs only when they gave a count; without one, one flat array.
+    # RESP3 clients get nested pairs only if they gave a count, and otherwise a flat array.
     return Pairs(popped) if counted else list(popped[0])
 
 
 @command(
     "ZPOPMIN", arity=-2, flags="write fast", keys=(1, 1, 1), group="sorted-set", since="5.0.0",
-    summary="Take the member with the lowest score, or count of them.",
+    summary="Remove and return the member with the lowest score, or count such members.",
     syntax="key [count]",
     complexity="O(log N + M) for M of N members taken",
 )  # fmt: skip
@@ -281,7 +282,7 @@ def zpopmin(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZPOPMAX", arity=-2, flags="write fast", keys=(1, 1, 1), group="sorted-set", since="5.0.0",
-    summary="Take the member with the highest score, or count of them.",
+    summary="Remove and return the member with the highest score, or count such members.",
     syntax="key [count]",
     complexity="O(log N + M) for M of N members taken",
 )  # fmt: skip
@@ -290,7 +291,7 @@ def zpopmax(ctx: Context, argv: Argv) -> Reply:
 
 
 def parse_mpop(argv: Argv) -> tuple[list[bytes], bool, int]:
-    """Keys, whether the lowest are wanted, and how many."""
+    """Parse the arguments of ZMPOP into (keys, whether to pop the lowest scores, count)."""
     numkeys = parse_int(argv[1], "numkeys should be greater than 0", low=1)
     at = 2 + numkeys
     if at >= len(argv) or argv[at].upper() not in {b"MIN", b"MAX"}:
@@ -307,7 +308,7 @@ def parse_mpop(argv: Argv) -> tuple[list[bytes], bool, int]:
 
 @command(
     "ZMPOP", arity=-4, flags="write movablekeys", group="sorted-set", since="7.0.0", key_finder=counted_keys,
-    summary="Take members from the first of several keys that holds a sorted set; that key, members and scores.",
+    summary="Pop members from the first non-empty sorted set. Returns its key and the members with their scores.",
     syntax="numkeys key [key ...] <MIN | MAX> [COUNT count]",
     complexity="O(K + log N + M) for K keys and M of N members taken",
 )  # fmt: skip
@@ -320,10 +321,10 @@ def zmpop(ctx: Context, argv: Argv) -> Reply:
     return NIL_ARRAY
 
 
-# -------------------------------------------------------------------- draw and scan
+# -------------------------------------------------------------------- random members and scanning
 @command(
     "ZRANDMEMBER", arity=-2, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="6.2.0",
-    summary="A member of a sorted set at random; count different ones, or -count that may repeat.",
+    summary="Get random members of a sorted set. A positive count returns distinct members; a negative count allows repeats.",
     syntax="key [count [WITHSCORES]]",
     complexity="O(M log N) for M draws from N members",
 )  # fmt: skip
@@ -335,22 +336,22 @@ def zrandmember(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1])
     if zset is None or count == 0:
         return []
-    # By rank and not by place in the dict, whose order is no part of the state.
+    # Sample by rank, because the dict's order is not part of the replicated state.
     entries = list(map(zset.at, positions(ctx.rng, len(zset), count)))
     check_repeated(count, (member for member, _ in entries))
     return members_reply(entries, with_scores=with_scores)
 
 
 def members_reply(entries: Sequence[tuple[bytes, float]], *, with_scores: bool) -> Reply:
-    """Members, or members with scores, as the options of a command ask for."""
+    """Return the reply for a list of members, including their scores if ``with_scores`` is set."""
     return Pairs(entries) if with_scores else [member for member, _ in entries]
 
 
 @command(
     "ZSCAN", arity=-3, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="2.8.0",
-    summary="Walk over a sorted set: the next cursor, and some members with scores; 0 begins and ends.",
+    summary="Iterate over the members and scores of a sorted set. Cursor 0 starts and ends the iteration.",
     syntax="key cursor [MATCH pattern] [COUNT count]",
-    complexity="O(N) a call and O(N) a whole walk, for N members",
+    complexity="O(N) per call and O(N) for a full iteration, for N members",
 )  # fmt: skip
 def zscan(ctx: Context, argv: Argv) -> Reply:
     cursor = parse_cursor(argv[2])
@@ -369,5 +370,7 @@ def zscan(ctx: Context, argv: Argv) -> Reply:
 
 
 def _scan_text(score: float) -> bytes:
-    """A score in ZSCAN, where it is a bulk string in both protocols: whole numbers in all their digits."""
+    """Format a score for ZSCAN, which sends bulk strings in both protocols. Integral scores are printed without an
+    exponent.
+    """
     return b"%d" % int(score) if abs(score) <= WHOLE_MAX and score.is_integer() else format_float(score)

@@ -1,1 +1,1 @@
-"""JSON documents: their text, their form in memory, paths into them, indexes over them. Pure."""
+"""JSON documents: parsing and serialization, in-memory representation, JSONPath and secondary indexes. No I/O."""

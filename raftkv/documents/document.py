@@ -1,10 +1,10 @@
-"""The value at a key: a short document is its text, a long one a tree of dicts and lists that is changed in place.
+"""The JSON value type. A short document is stored as text, and a long one as a tree of dicts and lists edited in place.
 
-A tree takes about six times the memory of its text, and a short text is parsed in microseconds. A tree that has shrunk
-stays one, as Redis' large encodings do, and snapshots say which form a document has: :attr:`Document.memory` is the same
-on every replica.
+A tree takes about six times the memory of its text, and a short text parses in microseconds. A tree that shrinks stays
+a tree, like the large encodings of Redis. Snapshots record which form a document has, so :attr:`Document.memory` is the
+same on every replica.
 
-A command first finds all its :class:`Edit`, which may fail, and then has them applied, which cannot.
+A command first computes all of its :class:`Edit` objects, which may fail, and then applies them, which cannot fail.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from raftkv.documents.sizes import block, own_bytes
 from raftkv.errors import CommandError
 
 TYPE_NAME: Final = "ReJSON-RL"
-"""As TYPE answers, and as RDB files call the module's type."""
+"""The type name that TYPE returns and that RDB files use for the RedisJSON module type."""
 SHORT_BYTES_MAX: Final = 1024
 GONE: Final = object()
-"""In place of a value: there is none."""
+"""A sentinel for a value that does not exist or is to be deleted."""
 
 _TEXT, _TREE = b"t", b"T"
 _DOCUMENT_BYTES, _TREE_BYTES = 48, 240
@@ -29,24 +29,28 @@ _DOCUMENT_BYTES, _TREE_BYTES = 48, 240
 
 @dataclass(slots=True)
 class Edit:
-    """``holder[step] = value``, or its removal. The holder of the root is a box: a list of one."""
+    """The assignment ``container[step] = value``, or a deletion. The container of the root is a box, a one-element
+    list.
+    """
 
     holder: Any
     step: str | int | slice
     value: Any
     depth: int
-    """In how many arrays and objects the value is."""
+    """The number of arrays and objects that enclose the value."""
 
     def turn(self) -> tuple[int, int]:
-        """Inner ones first, and arrays from their end: no edit moves or removes the place of a later one."""
+        """Order edits deepest first and arrays from the end, so that no edit shifts or removes the target of a later
+        edit.
+        """
         return -self.depth, -self.step if isinstance(self.step, int) else 0
 
     def present(self) -> Any:
-        """What is there now."""
+        """Return the value currently at the target, or ABSENT."""
         return self.holder.get(self.step, GONE) if type(self.step) is str else self.holder[self.step]
 
     def put(self, value: Any) -> None:
-        """Let this be there."""
+        """Store ``value`` at the target, or delete the target if ``value`` is ABSENT."""
         if value is GONE:
             del self.holder[self.step]
         else:
@@ -54,7 +58,7 @@ class Edit:
 
 
 class _Tree:
-    """Values that know what they take. The name of a member is kept once, however many objects have it."""
+    """A parsed document that tracks its own memory use. Member names are interned and shared between objects."""
 
     __slots__ = ("_bytes", "_names", "_strings", "_uses", "box")
 
@@ -89,12 +93,12 @@ class _Tree:
         self._bytes += own_bytes(edit.holder) - before
 
     def _adopt(self, value: Any) -> Any:
-        """A copy, counted."""
+        """Return a deep copy of ``value`` and add its size to the total."""
         self._bytes += own_bytes(value)
         if type(value) is dict:
             return {self._use(name): self._adopt(one) for name, one in value.items()}
         if type(value) is list:
-            return [self._adopt(one) for one in value].copy()  # without the room that it got for growing
+            return [self._adopt(one) for one in value].copy()  # copy() drops the list's spare capacity
         if type(value) is str and len(value) > 1:
             self._strings += 1
         return value
@@ -132,7 +136,7 @@ def _form_of(root: Any) -> bytes | _Tree:
 
 
 class Document:
-    """Any JSON value. Members keep the order in which they came."""
+    """A JSON value stored at a key. Object members keep their insertion order."""
 
     __slots__ = ("_form",)
 
@@ -141,39 +145,39 @@ class Document:
 
     @classmethod
     def of(cls, root: Any) -> Document:
-        """It shares nothing mutable with ``root``."""
+        """Create a document that shares no mutable state with ``root``."""
         return cls(_form_of(root))
 
     @property
     def memory(self) -> int:
-        """About how many bytes it takes. O(1)."""
+        """The approximate size of the document in bytes, available in O(1)."""
         form = self._form
         return _DOCUMENT_BYTES + (block(33 + len(form)) if isinstance(form, bytes) else form.memory)
 
     @property
     def strings(self) -> int:
-        """How many objects of the type str it keeps."""
+        """The number of ``str`` objects that the document holds."""
         return 0 if isinstance(self._form, bytes) else self._form.strings
 
     def __len__(self) -> int:
-        """What it weighs where values are put into frames."""
+        """Return the size that is used to split values into snapshot frames."""
         return self.memory
 
     @property
     def parsed_bytes(self) -> int:
-        """How much text :meth:`open` has to parse."""
+        """The number of bytes of text that :meth:`open` has to parse."""
         return len(self._form) if isinstance(self._form, bytes) else 0
 
     def text(self) -> bytes:
-        """All of it."""
+        """Return the whole document as JSON text."""
         return self._form if isinstance(self._form, bytes) else text.write(self._form.box[0])
 
     def open(self) -> list[Any]:
-        """The root in its box, to be looked at. Only :meth:`apply` changes it."""
+        """Return a one-element list that holds the root. Callers must modify it only through :meth:`apply`."""
         return [text.read(self._form)] if isinstance(self._form, bytes) else self._form.box
 
     def apply(self, box: list[Any], edits: Sequence[Edit]) -> None:
-        """Make edits that were found in ``box``, each at a place of its own."""
+        """Apply edits that were computed against ``box``. Each edit must have a distinct target."""
         if len(edits) > 1:
             edits = sorted(edits, key=Edit.turn)
         if isinstance(self._form, bytes):
@@ -185,16 +189,16 @@ class Document:
                 self._form.apply(edit)
 
     def copy(self) -> Document:
-        """One that changes by itself."""
+        """Return an independent copy."""
         return Document(self._form if isinstance(self._form, bytes) else _Tree(self._form.box[0]))
 
     def pack(self) -> bytes:
-        """For a snapshot: a letter for the form, and the text."""
+        """Serialize the document for a snapshot: one letter for the form, followed by the text."""
         return (_TEXT if isinstance(self._form, bytes) else _TREE) + self.text()
 
     @classmethod
     def unpack(cls, raw: bytes) -> Document:
-        """What :meth:`pack` wrote. Raises ValueError."""
+        """Deserialize the output of :meth:`pack`. Raises ValueError if it is malformed."""
         form, written = raw[:1], raw[1:]
         if form not in (_TEXT, _TREE):
             raise ValueError(f"a document of form {form!r}")

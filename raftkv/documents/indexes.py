@@ -1,8 +1,8 @@
-"""Collections of documents, and sorted indexes over paths in them.
+"""Collections of JSON documents, and sorted secondary indexes on paths within them.
 
-A database tells its :class:`Collections` of each key that changes, within the command that changes it. Only definitions
-are in snapshots: entries follow from the documents. Keeping them cannot fail, and takes one pass over a document at most,
-because the path of an index has nothing but names, positions and ``*``.
+A database notifies its :class:`Collections` of each changed key during the command that changes it. Snapshots hold only
+the index definitions; the entries are rebuilt from the documents. Index maintenance cannot fail and needs at most one
+pass over a document, because an indexed path contains only names, array indexes and ``*``.
 """
 
 from __future__ import annotations
@@ -19,20 +19,22 @@ from raftkv.documents.work import Work
 from raftkv.errors import CommandError
 
 INDEXES_MAX: Final = 64
-"""In a database."""
+"""The maximum number of indexes per database."""
 NAME_BYTES_MAX: Final = 256
 RANKS: Final[dict[type, int]] = {type(None): 0, bool: 1, int: 2, float: 2, str: 3}
-"""Values of one rank can be compared. Arrays and objects have none, and are in no index."""
+"""The sort rank of each scalar type. Only values of equal rank are compared. Arrays and objects are not indexed."""
 
 Entry: TypeAlias = tuple[int, Any, bytes]
-"""Rank, value, key."""
+"""An index entry: (type rank, value, key)."""
 
 _MEMBER_BYTES, _INDEXED_BYTES, _ENTRY_BYTES = 48, 80, 80
-"""Beside keys and values: for a document in a collection, for it in an index, and for each of its values there."""
+"""The overhead, excluding keys and values, per document in a collection, per document in an index, and per
+index entry.
+"""
 
 
 class Definition(NamedTuple):
-    """Of an index, as JSON.INDEX ADD was told."""
+    """An index definition, as given to JSON.INDEX ADD."""
 
     collection: bytes
     prefix: bytes
@@ -50,12 +52,12 @@ def _entries_bytes(entries: tuple[Entry, ...]) -> int:
 
 
 def _entry(value: Any, key: bytes) -> Entry:
-    # Equal entries must weigh the same, or memory would depend on which of 1 and 1.0 was there first.
+    # Normalize 1.0 to 1. Equal entries must have equal size, or memory use would depend on which was inserted first.
     return RANKS[type(value)], int(value) if type(value) is float and value.is_integer() else value, key
 
 
 class Index:
-    """The values at one path."""
+    """A sorted index of the scalar values at one path, across the documents of a collection."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -65,7 +67,7 @@ class Index:
         self.memory = 0
 
     def note(self, key: bytes, box: list[Any] | None) -> None:
-        """This is the document at ``key`` now; None: there is none."""
+        """Update the entries for ``key`` from its current document. ``box`` is None if the document was removed."""
         places = () if box is None else self.path.find(box, Work(math.inf))
         new = dict.fromkeys([_entry(one.value, key) for one in places if type(one.value) in RANKS])
         old = self.by_key.get(key, ())
@@ -87,26 +89,26 @@ class Index:
 
 
 class Collection:
-    """The documents whose keys begin with ``prefix``."""
+    """The documents whose keys start with ``prefix``, together with their indexes."""
 
     def __init__(self, prefix: bytes, paths: Iterable[Path] = ()) -> None:
         self.prefix = prefix
         self.indexes = [Index(path) for path in paths]
         self.keys = _sorted_list()
         self._members: dict[bytes, bytes] = {}
-        """Each key as the one object that all its entries share."""
+        """The interned keys, so that all index entries of a document share one key object."""
 
     @property
     def memory(self) -> int:
-        """About how many bytes it takes, beside the documents."""
+        """The approximate size of the collection and its indexes in bytes, excluding the documents."""
         return _MEMBER_BYTES * len(self._members) + sum([one.memory for one in self.indexes])
 
     def index_on(self, segments: Segments) -> Index | None:
-        """However its path was spelled."""
+        """Return the index on a parsed path, regardless of how the path was spelled, or None."""
         return next((one for one in self.indexes if one.path.segments == segments), None)
 
     def note(self, key: bytes, value: Any) -> None:
-        """This is at ``key`` now, of whatever type; None: nothing."""
+        """Update the collection with the current value of ``key``, which may have any type or be None if deleted."""
         box = None
         if type(value) is Document:
             if key not in self._members:
@@ -121,20 +123,22 @@ class Collection:
 
 
 class Collections:
-    """Of one database, by name. A collection is there for as long as it has an index."""
+    """The collections of one database, by name. A collection exists as long as it has at least one index."""
 
     def __init__(self) -> None:
         self.by_name: dict[bytes, Collection] = {}
         self._prefixes: tuple[bytes, ...] = ()
-        """Other keys concern none of them."""
+        """The prefixes of all collections, used to skip unrelated keys quickly."""
 
     @property
     def memory(self) -> int:
-        """About how many bytes they take, beside the documents; the same on every replica."""
+        """The approximate size of all collections in bytes, excluding the documents. It is the same on every
+        replica.
+        """
         return sum([one.memory for one in self.by_name.values()])
 
     def note_each(self, keys: Iterable[bytes], value_at: Callable[[bytes], Any]) -> None:
-        """These keys have changed, or are gone."""
+        """Update the indexes for keys that were modified or deleted."""
         for key in keys:
             if key.startswith(self._prefixes):
                 for one in self.by_name.values():
@@ -142,12 +146,14 @@ class Collections:
                         one.note(key, value_at(key))
 
     def empty(self) -> None:
-        """All keys are gone; the definitions stay."""
+        """Remove all index entries after a flush, keeping the definitions."""
         for name, one in self.by_name.items():
             self.by_name[name] = Collection(one.prefix, [index.path for index in one.indexes])
 
     def add(self, wanted: Definition, items: Iterable[tuple[bytes, Any]]) -> bool:
-        """Build an index from all keys and values of the database; False if it is there. Raises CommandError."""
+        """Build an index from all keys and values of the database. Return False if it already exists. Raises
+        CommandError.
+        """
         path = path_of(wanted.path)
         for selectors, descends in path.segments:
             if descends or len(selectors) > 1 or not isinstance(selectors[0], str | int | None):
@@ -174,7 +180,7 @@ class Collections:
         return True
 
     def remove(self, name: bytes, path: Path | None) -> int:
-        """Drop one index of a collection, or all; how many there were."""
+        """Drop one index of a collection, or all of them if ``path`` is None. Return the number dropped."""
         collection = self.by_name.get(name)
         if collection is None:
             return 0
@@ -187,7 +193,7 @@ class Collections:
 
 
 def definitions_of(collections: Collections | None) -> list[Definition]:
-    """All indexes of a database, in the order in which they can be added again."""
+    """Return all index definitions of a database, in an order in which they can be added again."""
     return [
         Definition(name, one.prefix, index.path.given.encode())
         for name, one in (() if collections is None else collections.by_name.items())

@@ -1,4 +1,4 @@
-"""The paths that commands are given: JSONPath, which begins with ``$``, and RedisJSON's legacy form, which does not."""
+"""Parsing of path arguments: JSONPath, which starts with ``$``, and the legacy RedisJSON syntax, which does not."""
 
 from __future__ import annotations
 
@@ -15,23 +15,27 @@ PATH_BYTES_MAX: Final = 4096
 _REMEMBERED_BYTES_MAX: Final = 256
 _STEP: Final = re.compile(r"\.([A-Za-z0-9_-]+)|\[(0|-?[1-9][0-9]{0,9})\]")
 _SIMPLE: Final = re.compile(rf"\$(?:{_STEP.pattern})*")
-"""Nearly all paths, and often new ones (``$.items[1234]``): they need no parser."""
+"""Matches plain name and index paths, which skip the full parser. Most paths are such, and many (``$.items[1234]``)
+miss the cache.
+"""
 
 
 class Path(NamedTuple):
-    """A parsed one."""
+    """A parsed path."""
 
     given: str
     text: str
-    """As JSONPath."""
+    """The path in JSONPath syntax."""
     legacy: bool
-    """It is answered with one value or an error, not with an array of all that it finds."""
+    """Whether the path uses legacy syntax, for which commands return one value or an error rather than an array of
+    matches.
+    """
     segments: Segments
     steps: int
-    """What it costs to parse."""
+    """The work charged for parsing the path."""
 
     def find(self, box: list[Any], work: Work) -> list[Place]:
-        """Raises CommandError when that is too much work."""
+        """Return the locations that the path matches. Raises CommandError if the work budget runs out."""
         return Walk(box, work).find(self.segments)
 
 
@@ -66,12 +70,12 @@ _remembered: Final = lru_cache(maxsize=1024)(_path)
 
 
 def path_of(raw: bytes) -> Path:
-    """Raises CommandError."""
+    """Parse a path argument, caching short paths. Raises CommandError."""
     return _remembered(raw) if len(raw) <= _REMEMBERED_BYTES_MAX else _path(raw)
 
 
 def paths_of(words: list[bytes], work: Work) -> list[Path]:
-    """Any number of them, paid for. Raises CommandError."""
+    """Parse several paths and charge the parsing to ``work``. Raises CommandError."""
     paths = []
     for word in words:
         paths.append(path_of(word))
@@ -81,7 +85,7 @@ def paths_of(words: list[bytes], work: Work) -> list[Path]:
 
 @lru_cache(maxsize=128)
 def condition_of(raw: bytes) -> Expression:
-    """What may stand in a filter, about a whole document. Raises CommandError."""
+    """Parse a JSONPath filter expression that is tested against a whole document. Raises CommandError."""
     given = _decoded(raw)
     match _parse(f"$[?{given}]", given):
         case (Segment((Query() | Operation() as test,)),):

@@ -1,4 +1,6 @@
-"""Regular expressions in filters, by RE2: it does not backtrack, so what a match can cost is known before it begins."""
+"""Regular expressions in JSONPath filters. RE2 does not backtrack, so the worst-case cost of a match is known in
+advance.
+"""
 
 from __future__ import annotations
 
@@ -10,17 +12,19 @@ from raftkv.documents.work import STEPS_MAX, Work
 LETTERS_MAX: Final = 512
 INSTRUCTIONS_MAX: Final = 5000
 _MEMORY_BYTES: Final = 512 * 1024
-"""Far more than so many instructions take on any machine: the count decides, not this."""
+"""RE2's memory limit. It is far above what INSTRUCTIONS_MAX needs on any platform, so only the instruction count
+rejects a pattern.
+"""
 COMPILE_STEPS: Final = 20_000
 _MOVES_A_STEP: Final = 64
 
 
 def compiled(pattern: str) -> Any:
-    """None if it is no regular expression, or too large a one."""
+    """Compile a pattern. Return None if it is invalid or too large."""
     return _compile(pattern) if len(pattern) <= LETTERS_MAX else None
 
 
-@lru_cache(maxsize=STEPS_MAX // COMPILE_STEPS)  # all that one command can pay for
+@lru_cache(maxsize=STEPS_MAX // COMPILE_STEPS)  # as many as one command's budget can compile
 def _compile(pattern: str) -> Any:
     import re2
 
@@ -34,7 +38,10 @@ def _compile(pattern: str) -> Any:
 
 
 def matches(value: Any, pattern: Any, work: Work, *, whole: bool) -> bool:
-    """False also unless both are strings. Raises CommandError when it may be too much work."""
+    """Return whether ``value`` matches ``pattern``, or False unless both are strings.
+
+    Raises CommandError if the worst-case cost exceeds the work budget.
+    """
     if type(value) is not str or type(pattern) is not str or len(pattern) > LETTERS_MAX:
         return False
     if pattern not in work.patterns:

@@ -1,7 +1,7 @@
-"""Which documents a query has to look at.
+"""The query planner of JSON.FIND, which selects the documents that a query must examine.
 
-A plan is ranges of indexes that together hold every document for which the condition may be true. The condition itself is
-then tested on each, in the order of the keys: an index changes how long an answer takes, never what it is.
+A plan is a list of index ranges that together cover every document that may satisfy the condition. The condition is
+then evaluated on each candidate in key order, so an index affects only the speed of a query, never its result.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class _AfterAllKeys:
 
 
 class Range(NamedTuple):
-    """Entries of an index, by position."""
+    """A half-open range of positions in an index."""
 
     of: Index
     start: int
@@ -40,7 +40,7 @@ def _size(ranges: list[Range]) -> int:
 
 
 def plan(collection: Collection, test: Expression) -> list[Range] | None:
-    """None: no index helps."""
+    """Return index ranges that cover all possible matches of ``test``, or None if no index applies."""
     match test:
         case Operation("&&"):
             return _narrowest([found for part in _parts(test) if (found := plan(collection, part)) is not None])
@@ -63,7 +63,9 @@ def _parts(test: Expression) -> list[Expression]:
 
 
 def _narrowest(plans: list[list[Range]]) -> list[Range] | None:
-    """Of conditions that must all hold. Ranges of one index cut each other, unless a document has several values in it."""
+    """Return the smallest plan for a conjunction. Ranges on one index are intersected, unless that index is
+    multi-valued.
+    """
     cut: dict[Index, Range] = {}
     for ranges in plans:
         if len(ranges) == 1 and ranges[0].of.is_definite:
@@ -84,7 +86,9 @@ def _range(index: Index, comparison: str, value: Any) -> Range:
 def candidates(
     collection: Collection, ranges: list[Range] | None, after: bytes | None, wanted: int, work: Work
 ) -> Iterator[bytes]:
-    """The keys of a plan, in order, each once; the caller hopes to need only ``wanted``. Raises CommandError."""
+    """Yield the distinct keys of a plan in order. ``wanted`` is how many the caller expects to need. Raises
+    CommandError.
+    """
     keys = collection.keys.irange(after, inclusive=(False, True))
     if ranges is None:
         yield from keys
@@ -93,7 +97,8 @@ def candidates(
     size = _size(ranges)
     steps = size // _ENTRIES_A_STEP
     if wanted * len(collection.keys) * len(ranges) < steps * size:
-        # So many are in the ranges that the first keys should do. Tried for as long as gathering them all would take.
+        # The ranges are dense, so a scan in key order should find enough keys early. Give up once the scan has cost as
+        # much as collecting all keys from the ranges would.
         bounds = [(index.by_key, index.entries[start], index.entries[stop - 1]) for index, start, stop in ranges]
         until = work.left - steps
         for key in keys:

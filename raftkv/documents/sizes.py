@@ -1,6 +1,7 @@
-"""What the parts of a document take in CPython 3.11 on a 64-bit machine.
+"""The memory sizes of JSON values in 64-bit CPython 3.11.
 
-Computed from lengths, not asked of the interpreter: replicas must agree, whatever their version and their past.
+Sizes are computed from lengths rather than measured, because replicas must agree regardless of their Python version and
+allocation history.
 """
 
 from __future__ import annotations
@@ -9,12 +10,14 @@ from typing import Any
 
 
 def block(size: int) -> int:
-    """What the allocator gives for so many bytes."""
+    """Round a size up to the allocator's 16-byte granularity."""
     return (size + 15) & ~15
 
 
 def own_bytes(value: Any) -> int:
-    """Of a value without those in it. Small integers, single letters, booleans and null exist once for all."""
+    """Return the size of a value excluding its children. Small integers, single characters, booleans and null are
+    shared and free.
+    """
     kind = type(value)
     if kind is str:
         if value.isascii():
@@ -30,7 +33,7 @@ def own_bytes(value: Any) -> int:
 
 
 def _width(text: str) -> int:
-    """Bytes a character: as many as the widest needs."""
+    """Return the bytes per character that CPython uses for a string, which depends on its widest character."""
     if len(text.encode("latin-1", "ignore")) == len(text):
         return 1
     return 2 if len(text.encode("utf-16-le")) == 2 * len(text) else 4

@@ -1,8 +1,8 @@
-"""JSONPath as python-jsonpath parses it, in the terms of :mod:`raftkv.documents.walk`.
+"""Parses JSONPath with python-jsonpath and converts the result to the syntax tree of :mod:`raftkv.documents.walk`.
 
-The library's own evaluation is not used, because nothing bounds it: neither how many values it visits, nor how long its
-regular expressions backtrack. Tests hold our walk to it. Its parser recurses, so tokens are counted first: whether a path
-is accepted must not depend on how deep the caller's stack is.
+The library's evaluator is not used, because it bounds neither the number of values visited nor regular expression
+backtracking. Tests compare our evaluator with it. The library's parser is recursive, so tokens are counted first:
+whether a path is accepted must not depend on the depth of the caller's stack.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftkv.errors import CommandError
 
 FILTERS_MAX: Final = 8
 OPERATORS_MAX: Final = 100
-"""With opening parentheses."""
+"""The maximum number of operators and opening parentheses in a path."""
 
 _OPERATORS: Final = (*Parser.BINARY_OPERATORS, token.TOKEN_NOT, token.TOKEN_LPAREN)
 _REFUSED: Final = (token.TOKEN_NAME, token.TOKEN_RE_PATTERN, token.TOKEN_PSEUDO_ROOT, token.TOKEN_KEYS_FILTER)
@@ -35,23 +35,23 @@ _PIECES: Final = re.compile(
 
 
 class _UnfitError(Exception):
-    """The library knows it, or passes over it; RedisJSON and the RFC do not."""
+    """Syntax that python-jsonpath accepts or ignores, but that RedisJSON and RFC 9535 do not allow."""
 
 
 class _Parser(Parser):
     def parse_integer_literal(self, stream: TokenStream) -> nodes.BaseExpression:
-        """Exactly, where the library goes through a double."""
+        """Parse an integer exactly. The library would convert it through a double."""
         return nodes.FilterExpressionLiteral(value=text.parse(stream.next().value.encode()))
 
-    def parse_singular_query_selector(self, stream: TokenStream) -> NoReturn:  # noqa: ARG002 -- as its base
+    def parse_singular_query_selector(self, stream: TokenStream) -> NoReturn:  # noqa: ARG002 -- overrides a base method
         raise _UnfitError("a path cannot stand in brackets")
 
     def _decode_string_literal(self, found: token.Token) -> str:
-        """By the RFC, which knows no half of a surrogate pair."""
+        """Decode a string literal according to the RFC, which forbids lone surrogates."""
         return unescape_string(found.value, found, "'" if found.kind == token.TOKEN_SINGLE_QUOTE_STRING else '"')
 
     def _raise_for_non_comparable_function(self, *_: Any) -> None:
-        """Several values may be compared; the rest is checked by :func:`_operand`."""
+        """Allow comparisons with multiple values. :func:`_operand` makes the remaining checks."""
 
 
 class _Environment(JSONPathEnvironment):
@@ -62,14 +62,16 @@ _LIBRARY: Final = _Environment(filter_caching=False)
 
 
 def _bracketed(piece: re.Match[str]) -> str:
-    """RedisJSON allows more after a dot than the RFC: ``.2fa``, ``.first-name``, ``.@id``, ``.[0]``."""
+    """Rewrite a dotted name in bracket form. RedisJSON allows more than the RFC: ``.2fa``, ``.first-name``, ``.@id``,
+    ``.[0]``.
+    """
     if piece["dots"] is None:
         return piece[0]
     return (".." if piece["dots"] == ".." else "") + (f'["{piece["name"]}"]' if piece["name"] else "")
 
 
 def parse(path: str, given: str) -> Segments:
-    """``path`` begins with ``$``. Raises CommandError, which shows it as it was ``given``."""
+    """Parse a path that starts with ``$``. Raises CommandError, quoting the path as the client sent it (``given``)."""
     path = _PIECES.sub(_bracketed, path)
     try:
         _check(list(_LIBRARY.lexer.tokenize(path)))

@@ -1,7 +1,7 @@
-"""JSON text to Python's values and back, alike on every replica.
+"""JSON parsing and serialization that behave identically on every replica.
 
-The standard library does the work: its numbers read the same in every version. Its error messages and the depth at which
-it gives up do not, and a script can store an error: so neither is passed on.
+The standard library does the work, and it parses numbers the same way in every Python version. Its error messages and
+recursion limit do vary, and a script can store an error, so neither is exposed.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from raftkv.documents.work import BYTES_A_STEP, Work
 from raftkv.errors import CommandError
 
 DEPTH_MAX: Final = 128
-"""Arrays and objects inside one another, as in RedisJSON."""
+"""The maximum nesting depth of arrays and objects, as in RedisJSON."""
 INTEGERS: Final = range(-(2**63), 2**64)
-"""Others become doubles."""
+"""The range of numbers kept as integers. Integers outside it become doubles."""
 TYPE_NAMES: Final[dict[type, str]] = {
     dict: "object", list: "array", str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null",
 }  # fmt: skip
@@ -36,7 +36,7 @@ def _double(text: str) -> float:
 
 
 def _integer(text: str) -> int | float:
-    """Digits as an integer, or as a double if they do not fit 64 bits. Raises ValueError."""
+    """Parse digits as an integer, or as a double if they do not fit in 64 bits. Raises ValueError."""
     return value if len(text) <= 20 and (value := int(text)) in INTEGERS else _double(text)
 
 
@@ -46,7 +46,7 @@ _encode: Final = json.JSONEncoder(ensure_ascii=False, check_circular=False, sepa
 
 
 def check_depth(text: bytes, inside: int = 0) -> None:
-    """Raises CommandError if this would be nested too deeply ``inside`` so many arrays and objects."""
+    """Raise CommandError if this JSON text, placed ``inside`` levels deep, would exceed the nesting limit."""
     if inside + text.count(b"[") + text.count(b"{") <= DEPTH_MAX:
         return
     marks = text.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_UP_AND_DOWN, _NO_STRUCTURE)
@@ -56,12 +56,12 @@ def check_depth(text: bytes, inside: int = 0) -> None:
 
 
 def parse(text: bytes) -> Any:
-    """What a client sent. Raises CommandError."""
+    """Parse and validate JSON text from a client. Raises CommandError."""
     check_depth(text)
     try:
         value = _checked(text.decode())
         if b"\\ud" in text or b"\\uD" in text:
-            write(value)  # half a surrogate pair has no UTF-8
+            write(value)  # raises for a lone surrogate, which has no UTF-8 encoding
     except ValueError:
         raise CommandError(
             f"expected value: '{text[:40].decode(errors='replace')}' is not valid JSON. It must be UTF-8, with strings in "
@@ -71,24 +71,24 @@ def parse(text: bytes) -> Any:
 
 
 def read(text: bytes) -> Any:
-    """What :func:`write` has written."""
+    """Parse trusted JSON text that :func:`write` produced, without validation."""
     return _trusted(text.decode())[0]
 
 
 def write(value: Any) -> bytes:
-    """Without any space."""
+    """Serialize a value as compact JSON."""
     return b"%d" % value if type(value) is int else _encode(value).encode()
 
 
 class Layout(NamedTuple):
-    """What JSON.GET puts before a line for each level, at its end, and after a colon."""
+    """The formatting options of JSON.GET: the indent per level, the line ending, and the text after a colon."""
 
     indent: bytes = b""
     newline: bytes = b""
     space: bytes = b""
 
     def write(self, value: Any, work: Work) -> bytes:
-        """Raises CommandError when that is too much work."""
+        """Serialize a value with this layout. Raises CommandError if the work budget runs out."""
         return b"".join(self._pieces(value, self.newline, work))
 
     def _pieces(self, value: Any, margin: bytes, work: Work) -> Iterator[bytes]:

@@ -1,6 +1,7 @@
-"""What a parsed path finds in a document (RFC 9535), step by counted step.
+"""Evaluates a parsed JSONPath (RFC 9535) against a document, charging each step to a work budget.
 
-One rule goes beyond the RFC: a comparison may have a path that finds several values, and holds if it does for any.
+One rule extends the RFC: a comparison may use a path that matches several values, and is true if any of them satisfies
+it.
 """
 
 from __future__ import annotations
@@ -19,27 +20,27 @@ _LETTERS_A_STEP: Final = 1024
 
 
 class Segment(NamedTuple):
-    """``[a, b]``, or ``..[a, b]``."""
+    """A path segment: the child segment ``[a, b]`` or the descendant segment ``..[a, b]``."""
 
     selectors: tuple[Selector, ...]
     descends: bool = False
 
 
 class Query(NamedTuple):
-    """A path inside a filter: from the root (``$``) or from the value that is tested (``@``)."""
+    """A path inside a filter, relative to the root (``$``) or to the value being tested (``@``)."""
 
     segments: Segments
     from_root: bool
 
 
 class Literals(NamedTuple):
-    """One, or those after ``in``."""
+    """A single literal, or the list of literals after ``in``."""
 
     values: tuple[Any, ...]
 
 
 class Operation(NamedTuple):
-    """An operator or a function."""
+    """An operator or function call with its operands."""
 
     name: str
     operands: tuple[Expression, ...]
@@ -47,13 +48,13 @@ class Operation(NamedTuple):
 
 Expression: TypeAlias = Query | Literals | Operation
 Selector: TypeAlias = str | int | slice | Expression | None
-"""A name, an index, a slice, a filter; None is ``*``."""
+"""A name, an index, a slice, a filter expression, or None for ``*``."""
 Segments: TypeAlias = tuple[Segment, ...]
 
 
 @dataclass(slots=True)
 class Place:
-    """A value that was found: ``holder[step]``."""
+    """A matched value and its position in the document, ``container[step]``."""
 
     value: Any
     holder: Any
@@ -63,17 +64,17 @@ class Place:
 
     @property
     def identity(self) -> tuple[int, str | int]:
-        """The same for a place that was found twice."""
+        """A hashable key that is equal for two matches of the same position."""
         return id(self.holder), self.step
 
 
 def is_definite(segments: Segments) -> bool:
-    """Whether these are single names and indexes, which find one value at most."""
+    """Return whether a path consists only of single names and indexes, so that it matches at most one value."""
     return all(not descends and len(all_) == 1 and type(all_[0]) in (str, int) for all_, descends in segments)
 
 
 def equal(one: Any, other: Any, work: Work, *, exactly: bool = False) -> bool:
-    """As JSON: true is not 1. With ``exactly``, nor is 1.0."""
+    """Compare two values by JSON rules, in which true differs from 1. With ``exactly``, 1.0 also differs from 1."""
     kind = type(one)
     work.spend(1 + len(one) // _LETTERS_A_STEP if kind is str else 1)
     if kind is not type(other):
@@ -96,7 +97,7 @@ def _ordered(compare: Callable[[Any, Any], bool], one: Any, other: Any, work: Wo
     if type(one) is str and type(other) is str:
         work.spend(len(one) // _LETTERS_A_STEP)
     elif type(one) not in NUMBERS or type(other) not in NUMBERS:
-        return compare(0, 0) and equal(one, other, work)  # what has no order may still be equal
+        return compare(0, 0) and equal(one, other, work)  # values without an order can still satisfy <= and >=
     return compare(one, other)
 
 
@@ -112,7 +113,9 @@ COMPARISONS: Final[dict[str, Callable[[Any, Any, Work], bool]]] = {
 
 
 class Walk:
-    """Through one document. Its methods raise CommandError when the work is used up."""
+    """Evaluates paths and filters against one document. Its methods raise CommandError when the work budget
+    runs out.
+    """
 
     __slots__ = ("_work", "root")
 
@@ -121,7 +124,7 @@ class Walk:
         self._work = work
 
     def find(self, segments: Segments, start: Place | None = None) -> list[Place]:
-        """In the order of the document, a value before those in it."""
+        """Return the matches of a path in document order, with each value before its descendants."""
         places = [start or self.root]
         for selectors, descends in segments:
             if descends:
@@ -156,7 +159,7 @@ class Walk:
         return [Place(value[step], value, step, depth, place) for step in each]
 
     def _containers(self, places: list[Place]) -> list[Place]:
-        """The arrays and objects at and below these."""
+        """Return all arrays and objects at or below the given locations."""
         found, ahead = [], places[::-1]
         while ahead:
             place = ahead.pop()
@@ -166,7 +169,7 @@ class Walk:
         return found
 
     def holds(self, test: Expression, place: Place) -> bool:
-        """Whether a filter lets this value pass."""
+        """Return whether the value at ``location`` satisfies a filter expression."""
         self._work.spend(1)
         if not isinstance(test, Operation):
             return bool(self._values(test, place))
@@ -201,7 +204,7 @@ class Walk:
 
 
 def outermost(places: list[Place], work: Work) -> list[Place]:
-    """Each once, and none that is inside another."""
+    """Drop duplicate locations, and locations nested inside another given location."""
     if len(places) < 2:
         return places
     by_identity = {place.identity: place for place in places}

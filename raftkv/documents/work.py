@@ -1,5 +1,7 @@
-"""How much one command may do. A short path can ask for any amount of work, and every replica has to give up at the same
-point: so steps are counted, not timed. What a step is belongs to the meaning of the log, and stays as it is.
+"""The work budget of a JSON command.
+
+A short path can require unbounded work, and every replica must give up at the same point, so steps are counted rather
+than timed. The definition of a step affects how the log replays and must not change.
 """
 
 from __future__ import annotations
@@ -12,30 +14,32 @@ from typing import Final
 from raftkv.errors import CommandError
 
 STEPS_MAX: Final = 2_000_000
-"""A step is a value that is looked at: about a microsecond."""
+"""The budget of one command. A step is one visited value, or about a microsecond."""
 BYTES_A_STEP: Final = 32
-"""Of text that is read or written."""
+"""The number of bytes of parsed or serialized text that count as one step."""
 
 
 class Work:
-    """What is left to one command."""
+    """Tracks the steps that one JSON command may still spend."""
 
     __slots__ = ("left", "patterns")
 
     def __init__(self, steps: float = STEPS_MAX) -> None:
         self.left = steps
         self.patterns: set[str] = set()
-        """Regular expressions that it has paid for, whether this node had to compile them or not."""
+        """The regular expressions whose compilation was already charged. The charge does not depend on this node's
+        cache.
+        """
         if steps == STEPS_MAX and (works := _METERED.get()) is not None:
             works.append(self)
 
     @property
     def spent(self) -> int:
-        """The steps taken of a command's limit."""
+        """The number of steps used so far."""
         return int(STEPS_MAX - max(self.left, 0))
 
     def spend(self, steps: int) -> None:
-        """Raises CommandError when there are not so many."""
+        """Deduct ``steps`` from the budget. Raises CommandError if the budget is exceeded."""
         self.left -= steps
         if self.left < 0:
             raise CommandError(
@@ -49,7 +53,7 @@ _METERED: Final[ContextVar[list[Work] | None]] = ContextVar("metered", default=N
 
 @contextmanager
 def metered() -> Iterator[list[Work]]:
-    """Collects the work of the commands that run inside, so that a script can be charged for it."""
+    """Collect the budgets of the commands that run inside the block, so that a script can be charged for their work."""
     works: list[Work] = []
     token = _METERED.set(works)
     try:
