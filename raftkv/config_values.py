@@ -1,9 +1,9 @@
-# ruff: noqa: TRY004 -- a value of a wrong type is a wrong value to whoever configures: one error for both
-"""Kinds of values that a setting can have: how each is read, shown, and described to people.
+# ruff: noqa: TRY004 -- to an operator a wrong type is just an invalid value, so both raise ValueError
+"""The value types of settings: how each type is parsed, formatted and documented.
 
-A kind reads what any source gives (TOML's own types, or text from the environment, a flag or CONFIG SET) and
-raises ValueError with Redis' wording (``redis-server`` 7.0, CONFIG SET) when it is not allowed. Reading is
-idempotent: ``kind.read(kind.read(x)) == kind.read(x)``.
+A type parses values from any source (native TOML values, or text from the environment, a flag or CONFIG SET). For an
+invalid value it raises ValueError with the wording of CONFIG SET in Redis 7.0. Parsing is idempotent:
+``kind.read(kind.read(x)) == kind.read(x)``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _SIZE_UNITS: Final = {
     "": 1, "b": 1, "k": 1000, "kb": KIB, "kib": KIB, "m": 1000**2, "mb": MIB, "mib": MIB, "g": 1000**3, "gb": GIB,
     "gib": GIB,
 }  # fmt: skip
-"""As in redis.conf (k = 1000, kb = 1024), and the unambiguous spellings besides."""
+"""The units of redis.conf (k = 1000, kb = 1024), plus the unambiguous kib, mib and gib."""
 _HOST_NAME: Final = re.compile(
     r"(?=.{1,253}\Z)[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?(\.[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?)*\Z", re.IGNORECASE
 )
@@ -52,30 +52,30 @@ class Secret(str):
         return format(repr(self), spec)
 
     def reveal(self) -> str:
-        """The secret itself."""
+        """Return the secret as a plain string."""
         return str.__str__(self)
 
 
 class Kind(Protocol):
-    """How the values of one setting are read, shown and described."""
+    """Parses, formats and describes the values of a setting."""
 
     @property
     def allowed(self) -> str:
-        """What is allowed, for an error message and the documentation."""
+        """A description of the allowed values, for error messages and the documentation."""
         ...
 
     def read(self, raw: object) -> Any:
-        """The typed value. Raises ValueError with Redis' wording."""
+        """Parse a raw value. Raises ValueError with Redis' wording."""
         ...
 
     def show(self, value: Any) -> str:
-        """The value as CONFIG GET answers it; :meth:`read` understands it (but for a secret)."""
+        """Format a value for CONFIG GET. :meth:`read` can parse the result, except for secrets."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Integer:
-    """A whole number."""
+    """An integer within an inclusive range."""
 
     low: int
     high: int
@@ -98,7 +98,7 @@ class Integer:
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """A number of bytes, with a unit or without."""
+    """A number of bytes, with an optional unit."""
 
     low: int
     high: int
@@ -123,7 +123,7 @@ class Size:
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """Of memory: a number of bytes, or a text such as ``75%``."""
+    """A memory limit: a number of bytes, or a percentage such as ``75%``."""
 
     @property
     def allowed(self) -> str:
@@ -139,13 +139,13 @@ class Limit:
 
     @staticmethod
     def in_bytes(value: int | str, available: int) -> int:
-        """What :meth:`read` has answered, where there are so many bytes."""
+        """Convert a parsed limit to bytes, given the total memory available."""
         return value if isinstance(value, int) else available * int(value[:-1]) // 100
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """One of a few words."""
+    """One of a fixed set of keywords."""
 
     options: tuple[str, ...]
 
@@ -165,7 +165,7 @@ class Choice:
 
 @dataclass(frozen=True, slots=True)
 class YesNo:
-    """A switch."""
+    """A boolean."""
 
     @property
     def allowed(self) -> str:
@@ -185,7 +185,7 @@ class YesNo:
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """A switch that may have a position in between, ``optional``. Empty: it follows from other settings."""
+    """A boolean that may also be ``optional``. An empty value means that it is derived from other settings."""
 
     choice: Choice = Choice(("no", "optional", "yes"))
 
@@ -195,7 +195,7 @@ class Demand:
 
     def read(self, raw: object) -> str:
         try:
-            return YesNo().show(YesNo().read(raw))  # YAML and TOML make true of a yes
+            return YesNo().show(YesNo().read(raw))  # YAML and TOML may deliver yes as a boolean
         except ValueError:
             return "" if raw == "" else self.choice.read(raw)
 
@@ -223,7 +223,7 @@ class Name:
 
 @dataclass(frozen=True, slots=True)
 class Names:
-    """Several names whose case does not matter; as text, with commas between them."""
+    """A list of case-insensitive names, comma-separated in text form."""
 
     pattern: str
     allowed: str
@@ -238,7 +238,7 @@ class Names:
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """``host:port``; an IPv6 address stands in brackets."""
+    """A ``host:port`` address. An IPv6 address is written in brackets."""
 
     optional: bool = False
 
@@ -260,7 +260,7 @@ class Address:
 
 @dataclass(frozen=True, slots=True)
 class Databases:
-    """Numbers of databases, in ascending order."""
+    """A list of database numbers, sorted in ascending order."""
 
     count: int
 
@@ -305,7 +305,7 @@ class Members:
 
 
 def _pairs(raw: object, form: str) -> list[tuple[str, str]]:
-    """What stands in a table, or in a text of ``form``, with commas between."""
+    """Parse name-value pairs from a TOML table or from comma-separated ``name=value`` text."""
     if isinstance(raw, Mapping):
         return [(str(name), str(value)) for name, value in raw.items()]
     if not isinstance(raw, str):
@@ -323,7 +323,7 @@ def _pairs(raw: object, form: str) -> list[tuple[str, str]]:
 
 @dataclass(frozen=True, slots=True)
 class DatabaseNames:
-    """Names of databases, each with its number."""
+    """A mapping from database names to database numbers."""
 
     count: int
 
@@ -335,7 +335,7 @@ class DatabaseNames:
         names: dict[str, int] = {}
         for name, number in _pairs(raw, "name=number"):
             if not _DATABASE_NAME.match(name) or name in names:
-                msg = f"'{name}' is there twice, or begins with no letter, or has others than letters, digits, _ and -"
+                msg = f"'{name}' is a duplicate, does not start with a letter, or has characters other than letters, digits, _ and -"
                 raise ValueError(msg)
             names[name] = Integer(0, self.count - 1).read(number)
         return names
@@ -392,7 +392,7 @@ def _in_range(value: int, low: int, high: int) -> int:
 
 
 def show_size(count: int) -> str:
-    """Bytes in the largest binary unit that divides them: ``256 MiB``."""
+    """Format a byte count in the largest binary unit that divides it, such as ``256 MiB``."""
     for unit, name in ((GIB, "GiB"), (MIB, "MiB"), (KIB, "KiB")):
         if count and count % unit == 0:
             return f"{count // unit} {name}"
@@ -400,7 +400,7 @@ def show_size(count: int) -> str:
 
 
 def split_address(text: str) -> tuple[str, int]:
-    """``"[::1]:7379"`` to ``("::1", 7379)``. Raises ValueError that says what is wrong with ``text``."""
+    """Split ``"[::1]:7379"`` into ``("::1", 7379)``. Raises ValueError if ``text`` is not a valid address."""
     host, colon, port_text = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
@@ -431,15 +431,15 @@ def _is_ip(host: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches ``host``. A name other than ``localhost`` counts as reachable."""
+    """Return whether ``host`` is reachable only from this machine. Any name but ``localhost`` counts as remote."""
     return ip_address(host).is_loopback if _is_ip(host) else host.lower() == "localhost"
 
 
 def listening_hosts(host: str) -> list[str]:
-    """What to listen on for ``host``: a socket for ``::`` alone would not hear IPv4."""
-    return ["::", "0.0.0.0"] if ":" in host and is_wildcard(host) else [host]  # noqa: S104 -- as was asked for
+    """Return the addresses to bind for ``host``. A socket bound to ``::`` alone would not accept IPv4."""
+    return ["::", "0.0.0.0"] if ":" in host and is_wildcard(host) else [host]  # noqa: S104 -- the operator asked for a wildcard
 
 
 def is_wildcard(host: str) -> bool:
-    """Whether ``host`` means "every interface" (``0.0.0.0``, ``::``), which nobody can connect to."""
+    """Return whether ``host`` means "all interfaces" (``0.0.0.0``, ``::``), and so cannot be connected to."""
     return _is_ip(host) and ip_address(host).is_unspecified

@@ -1,4 +1,4 @@
-"""Who may do what: users, the rules that describe them (Redis' ACL), and the judgement of a command. Pure.
+"""Access control without I/O: users, Redis ACL rules, and the permission check for a command.
 
-The users of a cluster are kept by :mod:`raftkv.machine.users`; :mod:`raftkv.server.access` holds clients to them.
+:mod:`raftkv.machine.users` stores the cluster's users, and :mod:`raftkv.server.access` enforces them on connections.
 """

@@ -1,7 +1,7 @@
-"""Passwords as they are kept: ``scrypt:<cost>:<salt>:<hash>``, or 64 hex digits of SHA-256 as in Redis.
+"""Password hashes, stored as ``scrypt:<cost>:<salt>:<hash>`` or, as in Redis, as 64 hex digits of SHA-256.
 
-What people choose can be guessed, so it gets scrypt. A token of ACL GENPASS cannot, and gets SHA-256, which costs a
-login nothing.
+A password chosen by a person may be guessable, so it is hashed with scrypt. A random ACL GENPASS token is not, so it
+uses SHA-256, which keeps logins cheap.
 """
 
 from __future__ import annotations
@@ -20,17 +20,19 @@ _SCRYPT: Final = re.compile(rb"scrypt:1[0-7]:[0-9a-f]{32}:[0-9a-f]{64}")
 
 
 def is_hash(text: bytes) -> bool:
-    """Whether it is in one of the two forms."""
+    """Return whether ``text`` is a hash in one of the two stored formats."""
     return bool(_HEX.fullmatch(text) or _SCRYPT.fullmatch(text))
 
 
 def is_slow(kept: bytes) -> bool:
-    """Whether to check a password against it takes too long for an event loop."""
+    """Return whether verifying a password against this hash is too slow to run on the event loop."""
     return bool(_method(kept))
 
 
 def hashed(password: bytes, beside: Sequence[bytes], salt: bytes) -> bytes:
-    """The form in which to keep it. A user's passwords share their salt, so that a login derives one hash."""
+    """Hash a password for storage. It reuses the salt of the user's ``existing`` hashes, so a login derives
+    only one.
+    """
     if _HEX.fullmatch(password):
         return _derive(password, b"")
     ours = b"scrypt:%d:" % COST
@@ -39,14 +41,14 @@ def hashed(password: bytes, beside: Sequence[bytes], salt: bytes) -> bytes:
 
 
 def matching(password: bytes, kept: Iterable[bytes]) -> list[bytes]:
-    """Those of ``kept`` that are of this password."""
+    """Return the hashes in ``stored`` that match the password."""
     kept = list(kept)
     derived = {method: _derive(password, method) for method in set(map(_method, kept))}
     return [one for one in kept if hmac.compare_digest(one, derived[_method(one)])]
 
 
 def same_secret(given: bytes, expected: bytes) -> bool:
-    """Compare in a time that depends on neither content nor length of ``expected``."""
+    """Compare two secrets in time that depends on neither the content nor the length of ``expected``."""
     return hmac.compare_digest(_derive(given, b""), _derive(expected, b""))
 
 
@@ -59,6 +61,6 @@ def _derive(password: bytes, method: bytes) -> bytes:
     if not method:
         return digest
     _, cost, salt = method.split(b":")
-    # Of the digest: scrypt itself takes "a" and "a\0" for the same password.
+    # Hash the digest rather than the password, because scrypt treats "a" and "a\0" as the same password.
     slow = hashlib.scrypt(digest, salt=salt, n=1 << int(cost), r=8, p=1, maxmem=1 << 28, dklen=32)
     return b"%b:%b" % (method, slow.hex().encode())

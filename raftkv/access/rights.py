@@ -1,7 +1,7 @@
-"""Whether a user may run a command: by its name, its keys and its channels.
+"""Checks whether a user may run a command, based on the command's name, keys and channels.
 
-Every way into a node ends at :meth:`Rights.refusal`. :attr:`Rights.permit` says the same of the usual cases, in a form that
-:mod:`raftkv.fast` checks without making an object.
+Every entry point into a node calls :meth:`Rights.refusal`. :attr:`Rights.permit` gives the same result for common
+commands, in a form that :mod:`raftkv.fast` can check without allocating objects.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from raftkv.fast.plain import Permit
 FOR_ALL: Final = frozenset(
     {"RAFT.SESSION OPEN", "RAFT.SESSION RUN", "RAFT.STATUS", "RAFT.TOKEN", "RAFT.UNWATCH", "READ"}
 )
-"""They say where and how other commands are run, and those are judged."""
+"""Commands that every user may run. They only control how other commands run, and those commands are checked."""
 FOR_THE_UNLIMITED: Final = frozenset({"RAFT.AS"})
-"""Its caller chooses the rights."""
+"""Commands reserved for unrestricted users, because the caller chooses the permissions they run with."""
 READ_ANY_KEY: Final = frozenset({"ANOMALIES", "CRDT.CONFLICTS", "HOTKEYS", "JSON.FIND", "JSON.INDEX"})
-"""They tell of keys that they do not name."""
+"""Commands that reveal keys not named in their arguments, and so need read access to all keys."""
 _REDIS_NAMES: Final = {b"clear": b"flushdb", b"delete": b"del", b"mdel": b"del"}
-"""Rules that were written for Redis know nothing of our other names for its commands."""
+"""Maps raftkv's command aliases to their Redis names, so that rules written for Redis cover the aliases too."""
 _CHANNELS: Final = {
     "PUBLISH": slice(1, 2), "SPUBLISH": slice(1, 2),
     "SUBSCRIBE": slice(1, None), "SSUBSCRIBE": slice(1, None), "PSUBSCRIBE": slice(1, None),
@@ -36,22 +36,25 @@ _NEARNESS: Final = {"command": 0, "key": 1, "channel": 2}
 
 
 class Refusal(NamedTuple):
-    """Why not."""
+    """The reason an ACL check denied a command."""
 
     reason: Literal["command", "key", "channel"]
     what: bytes
-    """Its name."""
+    """The name of the denied command, key or channel."""
 
 
 class Rights:
-    """Of a user who may not do everything."""
+    """The permissions of a restricted user."""
 
     def __init__(self, selectors: tuple[Selector, ...]) -> None:
         self.selectors = selectors
         self._judges = [_Judge(one) for one in selectors]
 
     def refusal(self, command: Command, argv: Argv) -> Refusal | None:
-        """None if it may run; else the reason of the selector that came nearest. ``argv`` has a right number of words."""
+        """Return None if the command is allowed, or else the refusal of the selector that came closest to allowing it.
+
+        The caller must already have checked the arity of ``argv``.
+        """
         if "no_auth" in command.flags or command.full_name in FOR_ALL:
             return None
         found = []
@@ -63,12 +66,12 @@ class Rights:
         return max(found, key=lambda one: (_NEARNESS[one.reason], argv.index(one.what) if one.what in argv else 0))
 
     def may_listen(self, channel: bytes, *, pattern: bool) -> bool:
-        """Whether a subscription may stay."""
+        """Return whether the user may stay subscribed to a channel or pattern."""
         return any(judge.has_channel(channel, pattern=pattern) for judge in self._judges)
 
     @cached_property
     def permit(self) -> Permit:
-        """What is certainly allowed; anything else needs :meth:`refusal`."""
+        """The commands and key prefixes that are always allowed. Anything else must go through :meth:`refusal`."""
         found: Permit = {}
         for command in all_commands():
             first, last, step = command.keys
@@ -82,12 +85,12 @@ class Rights:
 
 @lru_cache(maxsize=1024)
 def rights_of(selectors: tuple[Selector, ...]) -> Rights | None:
-    """None for whoever may do everything."""
+    """Return the permissions for these selectors, or None if the user is unrestricted."""
     return None if EVERYTHING in selectors else Rights(selectors)
 
 
 class _Judge:
-    """Of one selector."""
+    """Checks commands against a single ACL selector."""
 
     def __init__(self, selector: Selector) -> None:
         self._selector = selector
@@ -111,7 +114,7 @@ class _Judge:
         return None
 
     def arguments(self, command: Command) -> set[bytes] | None:
-        """The first arguments with which a command is allowed (``+select|0``); None: with all."""
+        """Return the first arguments that the command is allowed with (``+select|0``), or None if any are allowed."""
         if command.full_name not in self._arguments:
             name = command.wire_name.encode()
             names = {b"@all", name, name.partition(b"|")[0], *(b"@" + one.encode() for one in command.categories())}
@@ -126,12 +129,14 @@ class _Judge:
         return self._arguments[command.full_name]
 
     def prefixes(self, needed: int) -> tuple[bytes, ...]:
-        """All keys that begin with one of these may be used so."""
+        """Return the key prefixes for which the selector grants the ``needed`` access."""
         fitting = (pattern for pattern, uses in self._selector.keys if uses & needed == needed)
         return tuple(pattern[:-1] for pattern in fitting if _is_prefix(pattern))
 
     def has_channel(self, channel: bytes, *, pattern: bool) -> bool:
-        """A pattern must be one of the selector's, letter by letter."""
+        """Return whether the selector allows the channel. A pattern must match one of the selector's patterns
+        literally.
+        """
         if pattern:
             return channel in self._selector.channels or b"*" in self._selector.channels
         return any(matches(channel) for matches in self._channels)
@@ -151,7 +156,7 @@ def _needed(use: list[str]) -> int:
 
 
 def _keys(command: Command, argv: Argv) -> Iterator[tuple[bytes, int]]:
-    """The keys that a command names, and whether it has to read or to write each."""
+    """Yield each key that the command names, with the access (READ, WRITE) that it needs."""
     keys = command.keys_of(argv)
     for key, use in zip(keys, uses_in(command, argv, len(keys)), strict=True):
         if "not_key" not in use:
@@ -161,7 +166,7 @@ def _keys(command: Command, argv: Argv) -> Iterator[tuple[bytes, int]]:
 
 
 def _prefixes(command: Command, argv: Argv) -> list[bytes]:
-    """A command may read any key that begins with one of these."""
+    """Return the key prefixes under which the command may read any key."""
     if command.name == "RAFT.WATCH":
         return _behind(b"PREFIX", argv)
     sorts = command.name in {"SORT", "SORT_RO"} and looks_at_other_keys(argv)

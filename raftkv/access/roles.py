@@ -1,4 +1,6 @@
-"""The three ready roles. ``role:readonly`` in ACL SETUSER stands for its rules, and further rules may follow."""
+"""The three built-in roles. In ACL SETUSER, ``role:readonly`` expands to the role's rules, and more rules may
+follow.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +10,9 @@ from raftkv.access.users import ALL_CHANNELS, ALL_KEYS, EVERYTHING, READ, Select
 
 _READWRITE: Final = (
     b"+@all", b"-@dangerous",
-    # Dangerous only in that they may be slow, or tell about the cluster; clients and frameworks need them.
+    # These are @dangerous only because they can be slow or reveal the topology. Clients and frameworks need them.
     b"+keys", b"+sort", b"+sort_ro", b"+info", b"+role", b"+sentinel",
-    # A function runs with the rights of whoever calls it.
+    # A function runs with its caller's permissions, so changing one could escalate privileges.
     b"-function|load", b"-function|restore", b"-function|delete", b"-function|flush", b"-script|flush",
 )  # fmt: skip
 _READONLY: Final = (

@@ -1,7 +1,7 @@
-"""The language of ACL SETUSER, ACL LIST and ACL files, read and written.
+"""Parses and formats the ACL rules used by ACL SETUSER, ACL LIST and ACL files.
 
-Meanings and error texts are those of Redis 7.0: https://redis.io/docs/latest/commands/acl-setuser/. Rules about commands
-are shown in the order in which they were given, as Redis does since 7.2.
+Semantics and error messages follow Redis 7.0: https://redis.io/docs/latest/commands/acl-setuser/. Command rules are
+listed in the order they were given, as in Redis 7.2 and later.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftkv.commands.registry import TABLE, all_categories
 from raftkv.errors import CommandError
 
 Entropy: TypeAlias = Callable[[int], bytes]
-"""So many bytes that nobody can guess."""
+"""A function that returns the given number of cryptographically random bytes."""
 
 NAME_BYTES_MAX: Final = 256
 _SYNTAX: Final = "Syntax error"
@@ -31,7 +31,7 @@ _SHORT: Final = {b"allkeys": b"~*", b"allchannels": b"&*", b"allcommands": b"+@a
 _PASSWORD: Final = re.compile(rb"(?s)(^|[\s(])[<>].*")
 _MARKS: Final = {READ | WRITE: b"~", READ: b"%R~", WRITE: b"%W~"}
 _WITHOUT_EFFECT: Final = frozenset({b"", b"sanitize-payload", b"skip-sanitize-payload"})
-"""RESTORE always checks what it is given."""
+"""Rules that are accepted and ignored, because RESTORE always validates its payload."""
 _SINCE_7_2: Final = (
     "CLUSTER|MYSHARDID HEXPIRE HEXPIREAT HEXPIRETIME HPERSIST HPEXPIRE HPEXPIREAT HPEXPIRETIME HPTTL HTTL"
 )
@@ -43,11 +43,11 @@ This needs no cluster version: only the node that parses a rule checks names, an
 
 
 class RuleError(CommandError):
-    """One rule is wrong; whoever knows which one says so."""
+    """An invalid ACL rule. The caller adds the offending rule to the message."""
 
 
 def name_of(word: bytes) -> str:
-    """The name for a new user. Raises CommandError."""
+    """Validate and decode the name of a new user. Raises CommandError."""
     if _has_spaces(word):
         raise CommandError("Usernames can't contain spaces or null characters")
     name = word.decode("utf-8", "surrogateescape")
@@ -57,7 +57,7 @@ def name_of(word: bytes) -> str:
 
 
 def changed(user: User, rules: Sequence[bytes], entropy: Entropy) -> User:
-    """The user after these rules. Slow where they have passwords. Raises CommandError."""
+    """Return the user with the rules applied. Slow if the rules contain passwords. Raises CommandError."""
     user = replace(user, secret=user.secret or entropy(SALT_BYTES))
     for rule in _joined(rules):
         try:
@@ -68,12 +68,12 @@ def changed(user: User, rules: Sequence[bytes], entropy: Entropy) -> User:
 
 
 def _told(rule: bytes) -> str:
-    """For an error, which may end up in a log: as far as its first password."""
+    """Format a rule for an error message, cutting it off at the first password because errors may be logged."""
     return shown(_PASSWORD.sub(rb"\1(password)", rule))
 
 
 def _joined(rules: Sequence[bytes]) -> Iterator[bytes]:
-    """A selector in parentheses may be given as several words."""
+    """Yield the rules, joining a parenthesized selector that spans several arguments into one."""
     words = iter(rules)
     for first in words:
         parts = [first]
@@ -128,7 +128,7 @@ def _with_password(user: User, mark: bytes, text: bytes, entropy: Entropy) -> Us
 
 
 def _check_names(rule: bytes) -> None:
-    """That a rule about commands names one of raftkv or of Redis 7."""
+    """Raise RuleError if a command rule names a command or category unknown to both raftkv and Redis 7."""
     if not rule.startswith((b"+", b"-")):
         return
     if rule[1:2] == b"@":
@@ -156,7 +156,10 @@ def _check_names(rule: bytes) -> None:
 
 # ------------------------------------------------------------------ selectors
 def extended(selector: Selector, rules: Sequence[bytes]) -> Selector:
-    """The selector after these rules. It does not ask which commands there are, so a replica may do it. Raises RuleError."""
+    """Return the selector with the rules applied. Raises RuleError.
+
+    Command names are not validated, so the result is the same on every replica regardless of its version.
+    """
     for given in rules:
         rule = _SHORT.get(given.lower(), given)
         word = rule.lower()
@@ -213,9 +216,9 @@ def _has_spaces(word: bytes) -> bool:
     return word.translate(None, b" \t\n\v\f\r\0") != word
 
 
-# ------------------------------------------------------------------ written
+# ------------------------------------------------------------------ formatting
 def parts_of(selector: Selector) -> dict[bytes, bytes]:
-    """As ACL GETUSER shows it."""
+    """Return the selector's fields as ACL GETUSER shows them."""
     return {
         b"commands": b" ".join(selector.commands),
         b"keys": b" ".join(_MARKS[uses] + pattern for pattern, uses in selector.keys),
@@ -224,26 +227,26 @@ def parts_of(selector: Selector) -> dict[bytes, bytes]:
 
 
 def text_of(selector: Selector) -> bytes:
-    """The rules that make it."""
+    """Return the rules that recreate the selector."""
     parts = parts_of(selector)
     reset = b"" if selector.channels == ALL_CHANNELS else b"resetchannels"
     return b" ".join(filter(None, (parts[b"keys"], reset, parts[b"channels"], parts[b"commands"])))
 
 
 def flags_of(user: User) -> list[bytes]:
-    """``on nopass``."""
+    """Return the user's flags, such as ``on`` and ``nopass``."""
     return [b"on" if user.enabled else b"off", *[b"nopass"] * user.nopass]
 
 
 def line_of(name: str, user: User) -> bytes:
-    """As in ACL LIST and in a file."""
+    """Format a user as a line of ACL LIST or of an ACL file."""
     first, *others = map(text_of, user.selectors)
     passwords = (b"#" + one for one in user.passwords)
     return b" ".join((b"user", name.encode(), *flags_of(user), *passwords, first, *(b"(%b)" % one for one in others)))
 
 
 def users_in(text: bytes, source: str, known: Mapping[str, User], entropy: Entropy) -> dict[str, User]:
-    """Those of a file; who is ``known`` stays the same person. Raises CommandError, which names the line."""
+    """Parse an ACL file. Users already in ``known`` keep their identity. Raises CommandError with the line number."""
     found: dict[str, User] = {}
     for number, line in enumerate(text.splitlines(), 1):
         words = line.split()

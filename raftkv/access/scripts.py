@@ -1,7 +1,8 @@
-"""Scripts of users who may not do everything.
+"""Enforces ACLs inside the scripts of restricted users.
 
-What a script calls is known only while it runs, on every replica. So the node of the client wraps the command into RAFT.AS,
-with the user's rules as they are then, and the log holds all that the judgement depends on.
+The commands that a script calls are known only when it runs, which happens on every replica. The client's node
+therefore wraps the script in RAFT.AS together with the user's current rules, so that the log entry holds everything the
+check needs.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ _CANNOT: Final = {
 
 
 def wrapped(argv: Argv, rights: Rights, caller: bytes) -> Argv:
-    """A script's command with the rights that it has; any other as it is."""
+    """Wrap a script command in RAFT.AS with the caller's permissions. Return any other command unchanged."""
     return [AS, _written(rights), caller, *argv] if argv[0].upper() in SCRIPTS else argv
 
 
 def unwrapped(argv: Argv) -> Argv:
-    """What the client has sent."""
+    """Return the command as the client sent it, without the RAFT.AS wrapper."""
     return argv[3:] if argv[0] == AS and len(argv) > 5 and argv[3].upper() in SCRIPTS else argv
 
 
@@ -67,11 +68,11 @@ class _Caller:
 @command(
     "RAFT.AS", arity=-6, flags="logged admin noscript skip_monitor", group="raft", since="raftkv 0.1.0", version=3,
     syntax="rules caller command arg [arg ...]", complexity="Depends on the script",
-    summary="Run EVAL, FCALL or one of their relatives under ACL rules, one selector a line. A node does this to the scripts of "
-    "users with limits.",
+    summary="Run EVAL, FCALL or a variant under the given ACL rules, one selector per line. Nodes use it to run the scripts "
+    "of restricted users.",
 )  # fmt: skip
 def run_as(ctx: Context, argv: Argv) -> Reply:
-    """What the script answers."""
+    """Run the wrapped script under the given rules and return its reply."""
     script = argv[3:]
     if script[0].upper() not in SCRIPTS:
         raise CommandError("RAFT.AS runs only EVAL, EVALSHA, FCALL and their _RO forms")

@@ -1,4 +1,4 @@
-"""What is known of a user. These structures are stored, in the log and in snapshots: fields keep their places."""
+"""The ACL user model. These structs are stored in the log and in snapshots, so the field order must not change."""
 
 from __future__ import annotations
 
@@ -9,35 +9,37 @@ import msgspec
 READ: Final = 1
 WRITE: Final = 2
 DEFAULT_NAME: Final = "default"
-"""Whom a connection is before it logs in, and after AUTH without a name."""
+"""The user that a connection has before it authenticates, and after AUTH without a user name."""
 
 
 class Selector(msgspec.Struct, frozen=True, array_like=True):
-    """Commands, and the keys and channels that they may be used on."""
+    """An ACL selector: a set of commands, and the keys and channels they may be used on."""
 
     commands: tuple[bytes, ...] = (b"-@all",)
-    """Rules in lower case, the first of them about ``@all``. The last one that names a command counts."""
+    """Lowercase command rules, starting with one for ``@all``. The last rule that matches a command wins."""
     keys: tuple[tuple[bytes, int], ...] = ()
-    """Patterns, each with READ, WRITE or both."""
+    """Key patterns, each with READ, WRITE or both."""
     channels: tuple[bytes, ...] = ()
 
 
 class User(msgspec.Struct, frozen=True, array_like=True):
-    """A new one is switched off, and may do nothing."""
+    """An ACL user. A new user is disabled and has no permissions."""
 
     enabled: bool = False
     nopass: bool = False
-    """Any password is right."""
+    """Whether any password is accepted."""
     passwords: tuple[bytes, ...] = ()
-    """See :mod:`raftkv.access.passwords`."""
+    """Password hashes; see :mod:`raftkv.access.passwords`."""
     selectors: tuple[Selector, ...] = (Selector(),)
-    """A command must be allowed by one of them as a whole."""
+    """The user's selectors. A single selector must allow the whole command, including its keys and channels."""
     secret: bytes = b""
-    """Random and never shown. It signs the user's sessions, and tells the user from an earlier one of the same name."""
+    """A random value, never shown, that signs the user's sessions and distinguishes a recreated user of the
+    same name.
+    """
 
 
 ALL_KEYS: Final = ((b"*", READ | WRITE),)
 ALL_CHANNELS: Final = (b"*",)
 EVERYTHING: Final = Selector((b"+@all",), ALL_KEYS, ALL_CHANNELS)
 DEFAULT: Final = User(enabled=True, nopass=True, selectors=(EVERYTHING,))
-"""The default user, until somebody changes it."""
+"""The initial state of the default user."""

@@ -1,7 +1,7 @@
-"""Settings: one table, frozen and validated once.
+"""Node settings, declared in one table, validated once and then immutable.
 
-A setting that is unknown or has a value outside what is allowed stops the start with a
-:class:`~raftkv.errors.ConfigError` that names it, its source, its value (never a secret's) and what is allowed.
+An unknown setting or invalid value aborts startup with a :class:`~raftkv.errors.ConfigError` that names the setting,
+its source, its value (unless secret) and the allowed values.
 """
 
 from raftkv.config.declared import CLUSTER_WIDE, SETTINGS, Setting

@@ -1,4 +1,4 @@
-"""Settings that are allowed one by one, but not together."""
+"""Detects combinations of settings that are valid individually but conflict with each other."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ HEARTBEATS_PER_ELECTION: Final = 3
 
 
 def conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
-    """For each rule that is broken: (the settings' names, what is wrong and the remedy)."""
+    """Yield the setting names and an error message, including the fix, for each conflict."""
     yield from _address_conflicts(settings)
     yield from _tls_conflicts(settings)
     listens = {name: split_address(getattr(settings, name)) for name in _listening(settings)}
@@ -25,21 +25,21 @@ def conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
     elif settings.reset_admin:
         yield ("reset_admin", "admin_password"), "reset_admin needs the new password in admin_password"
     if settings.admin_password and is_loopback(listens["peer_listen"][0]):
-        missing = []  # a single container: no peer comes from elsewhere
+        missing = []  # a single container: no peer connects from another host
     for name, (host, _) in listens.items():
         if missing and not settings.insecure and not is_loopback(host):
             yield (
                 (name, *missing),
                 (
                     f"{name} is reachable from other machines ({host}), which needs {' and '.join(missing)}; "
-                    f"set them (or their ..._file; admin_password does for requirepass), listen on 127.0.0.1, or accept the risk with insecure"
+                    f"set them (or their ..._file; admin_password can replace requirepass), listen on 127.0.0.1, or accept the risk with insecure"
                 ),
             )
     if settings.redirect == "moved" and not settings.cluster_enabled:
         yield (
             ("redirect", "cluster_enabled"),
             (
-                "redirect = moved answers as a Redis Cluster does, which a client does not follow that finds none; set "
+                "redirect = moved sends Redis Cluster redirects, which clients follow only in cluster mode; set "
                 "redirect = forward, or leave cluster_enabled on"
             ),
         )
@@ -47,7 +47,7 @@ def conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
         yield (
             ("redirect", "cluster_masters"),
             (
-                "redirect = moved sends clients to the leader, which then is the only master; set cluster_masters = leader, or "
+                "redirect = moved sends clients to the leader, so it must be the only master; set cluster_masters = leader, or "
                 "redirect = forward"
             ),
         )
@@ -61,8 +61,8 @@ def conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
         )
     for low, high, why in (
         ("max_batch_bytes", "max_pending_bytes", "or a full batch could never be proposed"),
-        ("disk_low_bytes", "disk_high_bytes", "or the alarm would come and go all the time"),
-        ("proto_max_bulk_len", "client_query_buffer_limit", "or an allowed argument would close its client"),
+        ("disk_low_bytes", "disk_high_bytes", "or the alarm would flap"),
+        ("proto_max_bulk_len", "client_query_buffer_limit", "or an allowed argument would disconnect its client"),
     ):
         if getattr(settings, low) > getattr(settings, high):
             yield (low, high), f"{low} must not be above {high}, {why}"
@@ -70,7 +70,7 @@ def conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
         yield (
             ("archive_dir", "data_dir"),
             (
-                f"archive_dir ({settings.archive_dir}) is where the node keeps its own files; give a directory of its own, best "
+                f"archive_dir ({settings.archive_dir}) is where the node keeps its own files; use a separate directory, ideally "
                 "on another disk"
             ),
         )
@@ -99,7 +99,7 @@ def _tls_conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
     if settings.tls_auth_clients == "yes" and settings.tls_clients != "yes":
         yield (
             ("tls_auth_clients", "tls_clients"),
-            "tls_auth_clients = yes needs tls_clients = yes, or a client without a certificate could come without TLS",
+            "tls_auth_clients = yes needs tls_clients = yes, or a client without a certificate could connect without TLS",
         )
 
 
@@ -108,7 +108,7 @@ def _listening(settings: Declared) -> list[str]:
 
 
 def _is_in_use(place: Path, data: Path) -> bool:
-    """Whether it is the data directory, or in one of those that the node makes and empties there."""
+    """Return whether ``path`` is the data directory, or inside a subdirectory that the node creates and empties."""
     first = next(iter(Path(os.path.relpath(place.absolute(), data.absolute())).parts), "")
     return first in ("", "log", "snapshots") or first.startswith("damaged-")
 
@@ -117,12 +117,12 @@ def _address_conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], st
     if settings.join and not settings.cluster_id:
         yield (
             ("join", "cluster_id"),
-            "a node that joins needs cluster_id: the one that `raftkv cluster status` of the cluster shows",
+            "a node that joins needs cluster_id: run `raftkv cluster status` against the cluster to get it",
         )
     if is_wildcard(split_address(settings.peer_advertise)[0]):
         yield (
             ("peer_advertise", "peer_listen"),
-            f"no node can connect to {settings.peer_advertise}; give peer_advertise, the address that others reach",
+            f"no node can connect to {settings.peer_advertise}; set peer_advertise to an address that peers can reach",
         )
     if not settings.join and settings.node_id not in settings.peers:
         known = ", ".join(settings.peers)
@@ -131,18 +131,18 @@ def _address_conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], st
     for name in _listening(settings):
         port = split_address(getattr(settings, name))[1]
         if port in ports:
-            yield (name, ports[port]), f"{name} and {ports[port]} have the same port {port}; give each its own"
+            yield (name, ports[port]), f"{name} and {ports[port]} have the same port {port}; use different ports"
         ports[port] = name
     for name in ("peers", "peer_routes"):
         owners: dict[str, str] = {}
         for node_id, address in getattr(settings, name).items():
             if is_wildcard(split_address(address)[0]):
-                yield (name,), f"{name}: nobody can connect to {address} of '{node_id}'; give the address others reach"
+                yield (name,), f"{name}: nobody can connect to {address} of '{node_id}'; use an address that peers can reach"
             if address in owners:
                 yield (name,), f"{name}: '{owners[address]}' and '{node_id}' have the same address {address}"
             owners[address] = node_id
     if is_wildcard(split_address(settings.advertise)[0]):
         yield (
             ("advertise", "listen"),
-            (f"no client can connect to {settings.advertise}; give advertise, the address that clients reach"),
+            (f"no client can connect to {settings.advertise}; set advertise to an address that clients can reach"),
         )

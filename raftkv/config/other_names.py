@@ -1,6 +1,6 @@
-"""Settings as Bolt, DiskDB and RustyPotato call them: understood, or answered with what to write instead.
+"""Setting names from Bolt, DiskDB and RustyPotato, each either translated or rejected with advice on what to use.
 
-What promises safety or says where data is, is never passed over. Only tuning that has nothing to tune here is.
+A setting that affects safety or the location of data is never ignored. Only tuning options with no equivalent are.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ class Given:
     value: object
     source: str
     rank: int
-    """0 file, 1 environment, 2 flag."""
+    """The precedence of the source: 0 for the file, 1 for the environment, 2 for a flag."""
 
 
 TABLES: Final = ("server", "network", "storage", "persistence", "logging", "metrics", "security", "clustering")
-"""Of a settings file. Any setting may stand in them."""
+"""The TOML tables that a settings file may have. Any setting may appear in them."""
 _OF_CLIENTS: Final = frozenset({"listen", "advertise", "port", "bind_address", "timeout", "max_connections"})
-"""In [metrics] or [clustering] these would be meant for another port."""
+"""Names that refer to the client port. In a table such as [metrics] they would suggest another port."""
 
 FLAGS: Final = {
     "port": ("--port", "-p"),
@@ -37,7 +37,7 @@ FLAGS: Final = {
     "log_level": ("--log-level",),
     "aof_path": ("--aof-path",),
 }
-"""Those that ``raftkv server`` takes as flags, too."""
+"""The aliases that ``raftkv server`` also accepts as flags."""
 
 RENAMED: Final = {
     "max_connections": "maxclients",
@@ -64,7 +64,7 @@ _VALUES: Final = {
     "log_format": {"pretty": "text"},
 }
 _PARTS: Final = {"listen": ("bind_address", "port"), "http_listen": ("", "metrics_port")}
-"""An address, and the names of its host and its port."""
+"""Maps an address setting to the aliases that set its host and its port."""
 _SWITCHES: Final = {
     "auth_enabled": (
         ("security_password",),
@@ -73,7 +73,7 @@ _SWITCHES: Final = {
     "tls_enabled": (("security_cert_file", "security_key_file"), ("tls_cert_file",)),
     "clustering_enabled": (("clustering_peers",), ("peers", "join")),
 }
-"""What is left out when the switch is off, and the settings of which one is needed when it is on."""
+"""Maps each switch to the aliases ignored when it is off, and the settings of which one is required when it is on."""
 
 _LOGGED: Final = "every write is logged; fsync = no is the cheapest way"
 _ALWAYS_ON: Final = {
@@ -97,20 +97,20 @@ TUNING: Final = (
     "aof_compression", "compression", "optimized", "high_perf", "shard_count", "buffer_pool_enabled",
     "pipeline_max_batch", "recv_buffer_size", "send_buffer_size", "connection_pool_size",
 )  # fmt: skip
-"""Taken, and without effect."""
+"""Tuning options that are accepted and ignored."""
 
 NAMES: Final = frozenset({*FLAGS, *RENAMED, *_SWITCHES, *_ALWAYS_ON, *_INSTEAD, *TUNING, "metrics_path"})
 
 
 def keys_of(table: str) -> dict[str, str]:
-    """What may stand in one of :data:`TABLES`, each with its flat name: ``level`` in [logging] is ``log_level``."""
+    """Map each key allowed in a TOML table to its flat name. For example, ``level`` in [logging] is ``log_level``."""
     names = {*SETTINGS, *NAMES} - (_OF_CLIENTS if table not in ("server", "network") else set())
     prefix = "log_" if table == "logging" else f"{table}_"
     return {name: name for name in names} | {one.removeprefix(prefix): one for one in NAMES if one.startswith(prefix)}
 
 
 def give(given: dict[str, Given], name: str, one: Given) -> None:
-    """Add a value, unless a stronger source has one. Raises ConfigError when the same source has."""
+    """Add a value unless a higher-precedence source set it. Raises ConfigError if the same source sets it twice."""
     other = given.get(name)
     if other is not None and other.rank == one.rank:
         raise _twice(name, other, one)
@@ -119,7 +119,7 @@ def give(given: dict[str, Given], name: str, one: Given) -> None:
 
 
 def translate(given: Mapping[str, Given]) -> dict[str, Given]:
-    """The same under our names alone. Raises ConfigError, with all that has to be written otherwise at once."""
+    """Translate aliases to raftkv's setting names. Raises one ConfigError that lists all unsupported settings."""
     ours = {name: one for name, one in given.items() if name in SETTINGS}
     off = {name for name in (*_SWITCHES, *_ALWAYS_ON) if name in given and not _is_on(name, given[name])}
     left_out = {name for switch in off & _SWITCHES.keys() for name in _SWITCHES[switch][0]}
@@ -157,7 +157,7 @@ def _is_on(name: str, one: Given) -> bool:
 
 
 def _put_together(name: str, given: Mapping[str, Given], ours: dict[str, Given]) -> None:
-    """A host or a port changes its half of the address that a weaker source gave, or of the default."""
+    """Merge a host or port alias into the address from a lower-precedence source, or into the default address."""
     whole = ours.get(name)
     for part in _PARTS[name]:
         one = given.get(part)

@@ -1,7 +1,7 @@
-"""Settings of Redis that advise it how to store and how hard to work.
+"""Redis tuning settings that raftkv accepts and ignores.
 
-People and tools set them. Here they would change nothing, so CONFIG SET takes what Redis would take, and CONFIG GET goes on
-showing Redis' defaults, by which OBJECT ENCODING names what a value would be there.
+Operators and tools set them, so CONFIG SET accepts the values that Redis would. CONFIG GET keeps reporting Redis'
+defaults, which OBJECT ENCODING also uses to report the encoding that Redis would choose.
 """
 
 from __future__ import annotations
@@ -34,4 +34,4 @@ WITHOUT_EFFECT: Final = {
     for kind, text in _DEFAULTS.items()
     for name, default in (one.split("=") for one in text.split())
 }
-"""Name to which values it may have, and Redis' default."""
+"""Maps each ignored setting to its value type and its default in Redis."""

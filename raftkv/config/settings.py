@@ -1,4 +1,4 @@
-"""The settings of one node: complete, checked, and changed at run time."""
+"""A node's validated settings, with derived defaults and run-time changes through CONFIG SET."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ HTTP_PORT_OFFSET: Final = 1_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings(Declared):
-    """None exists that breaks a rule. Empty addresses, members and cluster id are filled in (see ``derived`` of each).
+    """A node's validated settings. Construction raises ConfigError, so every instance is valid.
 
-    Raises ConfigError.
+    Empty addresses, peers and cluster id are filled in as described by each setting's ``derived``.
     """
 
     def __post_init__(self) -> None:
@@ -37,7 +37,7 @@ class Settings(Declared):
 
 
 class ConflictError(ConfigError):
-    """Two settings that do not go together; ``names`` are all that the message is about."""
+    """A conflict between settings. ``names`` lists the settings involved."""
 
     def __init__(self, names: tuple[str, ...], message: str) -> None:
         self.names = names
@@ -45,7 +45,7 @@ class ConflictError(ConfigError):
 
 
 def _derive(settings: Settings) -> None:
-    """Fill in what was left empty. Later lines use what earlier ones filled in."""
+    """Fill in the settings that were left empty. The order matters: later values depend on earlier ones."""
     host, port = split_address(settings.listen)
     own = settings.peers.get(settings.node_id, "")
 
@@ -76,21 +76,21 @@ def _derive(settings: Settings) -> None:
 
 
 def refusal(setting: Setting, value: object, source: str, error: ValueError) -> ConfigError:
-    """The value of one setting is not allowed."""
+    """Build the error for a setting that has an invalid value."""
     shown = "***" if setting.secret else repr(str(value))
     where = f" ({source})" if source else ""
     return ConfigError(f"setting {setting.name} = {shown}{where} is refused: {error}; allowed: {setting.kind.allowed}")
 
 
 def change(settings: Settings, name: str, value: str) -> Settings:
-    """CONFIG SET of one setting; see :func:`change_all`."""
+    """Apply CONFIG SET for a single setting; see :func:`change_all`."""
     return change_all(settings, [(name, value)])
 
 
 def change_all(settings: Settings, pairs: Sequence[tuple[str, str]]) -> Settings:
-    """CONFIG SET: all of the changes or, when ConfigError (with Redis' texts) is raised, none of them.
+    """Apply CONFIG SET atomically and return the new settings. Raises ConfigError with Redis' error messages.
 
-    A name may be written with ``-`` or ``_``, in any case.
+    Names are case-insensitive and may use ``-`` or ``_``.
     """
     changes: dict[str, Any] = {}
     written: dict[str, str] = {}
@@ -126,9 +126,9 @@ def _not_set(name: str, why: str) -> ConfigError:
 
 
 def view(settings: Settings) -> dict[str, str]:
-    """Every name that CONFIG GET knows with its text; a secret that is set shows as ``***``.
+    """Return every name and value that CONFIG GET reports. A secret that is set appears as ``***``.
 
-    The last few are Redis' names for what is fixed here: redis-benchmark and RedisInsight ask for them.
+    The result includes Redis settings that are fixed in raftkv, because redis-benchmark and RedisInsight request them.
     """
     shown = {one.config_name: one.kind.show(getattr(settings, one.name)) for one in SETTINGS.values()}
     shown["appendonly"] = "yes"
@@ -139,7 +139,7 @@ def view(settings: Settings) -> dict[str, str]:
 
 
 def settings_table() -> str:
-    """The tables of ``docs/configuration.md``, in Markdown."""
+    """Render the Markdown tables of ``docs/configuration.md``."""
     lines: list[str] = []
     for group in GROUPS:
         lines += [f"### {group}", "", "| setting | meaning | allowed | default | CONFIG SET |", "|---|---|---|---|---|"]

@@ -1,4 +1,4 @@
-"""Where settings come from. Later ones win: defaults, a TOML file, the environment (``RAFTKV_...``), flags."""
+"""Loads settings. In increasing precedence: defaults, a TOML file, the environment (``RAFTKV_...``) and flags."""
 
 from __future__ import annotations
 
@@ -18,15 +18,18 @@ from raftkv.saved_text import read_text
 _NOT_SETTINGS: Final = re.compile(
     r"RAFTKV_((CONFIG|FAST_PATH|HOST|PORT|USER|PASSWORD)=|(\w+_)?(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT_[0-9]+_\w+=|PORT=(tcp|udp|sctp)://))"
 )
-"""``RAFTKV_CONFIG`` names the file itself, ``RAFTKV_FAST_PATH`` is read by :mod:`raftkv.fast`. Host, port, user and
-password tell the command line whom to ask. The others are what Kubernetes puts into each pod for a Service called
-raftkv, or raftkv-client."""
+"""Matches ``RAFTKV_`` variables that are not settings.
+
+``RAFTKV_CONFIG`` names the settings file, and :mod:`raftkv.fast` reads ``RAFTKV_FAST_PATH``. Host, port, user and
+password configure the CLI's connection. Kubernetes injects the rest into each pod for a Service named raftkv or
+raftkv-client.
+"""
 
 
 def load(file: Path | None, env: Mapping[str, str], flags: Mapping[str, object]) -> Settings:
-    """Settings from a TOML file (or none), the environment and flags (name to value; None: not given).
+    """Load settings from an optional TOML file, the environment and flags. A flag whose value is None is unset.
 
-    Raises ConfigError that names the setting, its source, its value (never a secret's) and what is allowed.
+    Raises ConfigError that names the setting, its source, its value (unless secret) and the allowed values.
     """
     given: dict[str, Given] = {}
     if file is not None:
@@ -68,7 +71,7 @@ def _from_file(file: Path) -> dict[str, Given]:
         elif not isinstance(value, dict):
             raise _unknown(name, f"{file}:{line}", list(SETTINGS))
         elif name not in TABLES:
-            raise ConfigError(f"unknown table [{name}] in {file}:{line}; settings may stand in: {', '.join(TABLES)}")
+            raise ConfigError(f"unknown table [{name}] in {file}:{line}; settings may appear in: {', '.join(TABLES)}")
         else:
             known = keys_of(name)
             for key, inner in value.items():
@@ -80,7 +83,7 @@ def _from_file(file: Path) -> dict[str, Given]:
 
 
 def _line_of(text: str, name: str, first: int = 1) -> int:
-    """The next line from ``first`` on that looks as if it set ``name``: tomllib does not tell where a key stood."""
+    """Return the first line at or after ``first`` that appears to set ``name``. tomllib does not report positions."""
     pattern = re.compile(rf"""\s*(\[\s*)?(\w+\.)?["']?{re.escape(name)}["']?\s*[]=.]""")
     lines = text.splitlines()[first - 1 :]
     return next((number for number, line in enumerate(lines, first) if pattern.match(line)), first)
@@ -109,7 +112,7 @@ def _from_flags(flags: Mapping[str, object]) -> dict[str, Given]:
 
 
 def _read_secret_files(given: dict[str, Given]) -> None:
-    """Put what ``..._file`` names in the place of the secret, unless a stronger source gives the secret itself."""
+    """Read each secret from its ``..._file``, unless a higher-precedence source sets the secret directly."""
     for name in [one.name for one in SETTINGS.values() if one.secret]:
         reference, direct = given.get(f"{name}_file"), given.get(name)
         if reference is None or reference.value == "":

@@ -1,4 +1,4 @@
-"""Holds this node's clients to the users of the cluster (:mod:`raftkv.access`), and keeps the audit trail."""
+"""Enforces the cluster's ACL users (:mod:`raftkv.access`) on this node's connections, and writes the audit log."""
 
 from raftkv.server.access.beginning import Beginning, begin
 from raftkv.server.access.files import read_acl_file, write_acl_file

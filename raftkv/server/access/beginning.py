@@ -1,4 +1,4 @@
-"""The users that a node starts with: those that it knew, or the first ones, which its settings name."""
+"""Determines a node's users at startup, from its local cache or, for a new cluster, from its settings."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from raftkv.server.telemetry import logs
 
 ADMIN: Final = "admin"
 _NOBODY: Final = Roster(1 << 63, {DEFAULT_NAME: User()})
-"""Newer than any: it stands until the node has caught up with a leader."""
+"""Denies all logins. Its revision outranks any real one, so it applies until the node catches up with a leader."""
 
 
 @dataclass(frozen=True, slots=True)
 class Beginning:
-    """Known before the log is read."""
+    """The users that a node knows before it reads its log."""
 
     known: Roster
     founders: dict[str, User]
-    """They count at this node at once, and are still to be brought into the cluster."""
+    """Users created from the settings. They apply on this node immediately and have yet to be replicated."""
 
 
 def begin(settings: Settings) -> Beginning:
-    """Raises CommandError when ``aclfile`` is needed and wrong."""
+    """Load the cached users and create any initial ones. Raises CommandError if ``aclfile`` is needed and invalid."""
     try:
         known = read_copy(settings.data_dir / COPY)
     except (OSError, InvariantError) as error:
         logs.get_logger("raftkv.server").error(
-            "nobody can log in until this node has the users from a leader", error=getattr(error, "message", str(error))
+            "logins are disabled until this node receives the users from a leader", error=getattr(error, "message", str(error))
         )
         known = _NOBODY
     founders = read_acl_file(settings.aclfile, {}) if settings.aclfile and not known.revision else {}

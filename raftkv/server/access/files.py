@@ -1,7 +1,7 @@
-"""Users in files: an ACL file as Redis has it, and a node's own copy of the users.
+"""Reads and writes Redis-format ACL files and the node's local cache of the users.
 
-A node that starts does not know how far its log is committed until it hears a leader, and may hear none. Without its copy it
-would take a cluster with users for one that is open to all.
+A starting node does not know its commit index until a leader contacts it, which may never happen. Without the cache it
+would treat a cluster that has users as open to everyone.
 """
 
 from __future__ import annotations
@@ -22,20 +22,22 @@ from raftkv.machine.users import Roster, pack, unpack
 from raftkv.saved_text import Utf8Stream
 
 COPY: Final = "users"
-"""Its name in the data directory."""
+"""The name of the user cache file in the data directory."""
 VERSION: Final = 1
 _HEAD: Final = b"RAFTUSR%d" % VERSION
 _SUM_BYTES: Final = 8
 
 
 def write_copy(file: Path, roster: Roster) -> None:
-    """Raises OSError."""
+    """Write the user cache. Raises OSError."""
     packed = pack(roster)
     write_file(str(file.parent), file.name, _HEAD + xxh3_64_digest(packed) + packed, OsFiles())
 
 
 def read_copy(file: Path) -> Roster:
-    """Nobody if there is none. Raises OSError, and InvariantError when it is damaged."""
+    """Read the user cache, which is empty if the file is missing. Raises OSError, or InvariantError if it is
+    corrupt.
+    """
     try:
         data = file.read_bytes()
     except FileNotFoundError:
@@ -47,7 +49,7 @@ def read_copy(file: Path) -> Roster:
 
 
 def read_acl_file(file: Path, known: Mapping[str, User]) -> dict[str, User]:
-    """Slow where it has passwords in plain text. Raises CommandError."""
+    """Parse an ACL file. Slow if the file has plaintext passwords, which must be hashed. Raises CommandError."""
     stream = Utf8Stream()
     try:
         text = stream.feed(file.read_bytes()) + stream.feed(b"")
@@ -57,7 +59,7 @@ def read_acl_file(file: Path, known: Mapping[str, User]) -> dict[str, User]:
 
 
 def write_acl_file(file: Path, users: Mapping[str, User]) -> None:
-    """Only its owner may read it. Raises CommandError."""
+    """Write an ACL file that only its owner can read. Raises CommandError."""
     text = b"".join(line_of(name, users[name]) + b"\n" for name in sorted(users))
     try:
         write_file(str(file.parent), file.name, text, OsFiles())

@@ -1,7 +1,7 @@
-"""Who each client of this node is, and whether it may do what it asks.
+"""Authenticates this node's clients and checks their permissions.
 
-The guard judges by the users that this node knows, from the moment that its port listens. Whether those are the newest is
-the business of :mod:`raftkv.server.access.registrar`.
+Checks use the users that this node currently knows, from the moment its port is open.
+:mod:`raftkv.server.access.registrar` is responsible for keeping those users up to date.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ async def _at_once() -> None:
 
 
 class Guard:
-    """Of one process."""
+    """Authenticates and authorizes the clients of one node, and records denials in the audit log."""
 
     def __init__(self, settings: Settings, clock: Clock, clients: ClientRegistry, metrics: Metrics) -> None:
         self.settings = settings
@@ -54,27 +54,31 @@ class Guard:
         self._metrics = metrics
         self._verifier = Verifier()
         self._mark = secrets.token_hex(8).encode()
-        """Tells this process' callers of scripts from those of others."""
+        """A random token that distinguishes this process's script callers from those of other processes."""
         self.trail = Trail(settings.node_id, settings.data_dir, clock)
         self.users: Mapping[str, User] = {DEFAULT_NAME: DEFAULT}
         self.proposed: dict[int, Mapping[str, User]] = {}
-        """By the id of a client that changes users: what it wants them to be."""
+        """The users that each in-flight ACL change proposes, keyed by the id of the client making the change."""
         self.sure = False
-        """This node has caught up with a leader since it started, and since it last lost one."""
+        """Whether this node has caught up with a leader since it started and since it last lost its leader."""
         self.catch_up: Callable[[], Awaitable[object]] = _at_once
-        """Tries to become sure."""
+        """A callback that tries to catch up with the leader, which sets ``up_to_date``."""
 
     def shown(self, name: str) -> User:
-        """A user as it counts here: where a setting has a password, not just any is right for the default one."""
+        """Return a user as enforced on this node. A password in the settings turns off ``nopass`` for the
+        default user.
+        """
         user = self.users.get(name, User())
         if name == DEFAULT_NAME and (self.settings.requirepass or self.settings.admin_password):
             return replace(user, nopass=False)
         return user
 
-    # ------------------------------------------------------------ who
+    # ------------------------------------------------------------ authentication
     def welcome(self, client: Client) -> None:
-        """A client has connected, or starts anew: it is whom its certificate names, or the default user if that needs no
-        password, or nobody.
+        """Set the initial user of a new or reset connection.
+
+        The client is authenticated as the user named by its certificate, or else as the default user if that needs no
+        password. Otherwise it is unauthenticated.
         """
         named, default = self.shown(client.certified), self.shown(DEFAULT_NAME)
         if named.enabled:
@@ -84,7 +88,9 @@ class Guard:
             client.authenticated = default.enabled and default.nopass
 
     def log_in(self, client: Client, word: bytes, password: bytes) -> bool:
-        """False when that takes :meth:`log_in_slowly`. Raises AuthError (WRONGPASS)."""
+        """Try to log in without blocking. Return False if :meth:`log_in_async` is needed. Raises AuthError
+        (WRONGPASS).
+        """
         name = word.decode("utf-8", "surrogateescape")
         if self._is_right(name, password):
             self._become(client, name)
@@ -94,10 +100,12 @@ class Guard:
         return False
 
     async def log_in_slowly(self, client: Client, word: bytes, password: bytes) -> None:
-        """With a slow hash, or as a user of whom this node has still to hear. Raises AuthError (WRONGPASS)."""
+        """Log in when that needs a slow hash, or a user that this node has not yet applied. Raises AuthError
+        (WRONGPASS).
+        """
         name = word.decode("utf-8", "surrogateescape")
         studied: tuple[bytes, ...] | None = None
-        while (kept := self.shown(name).passwords) != studied:  # they may change meanwhile
+        while (kept := self.shown(name).passwords) != studied:  # the passwords may change during the wait
             studied = kept
             await self._verifier.study(password, kept, client.address.rpartition(":")[0])
             if not (self.sure or self._is_right(name, password)):
@@ -115,7 +123,7 @@ class Guard:
         return user.nopass or self._verifier.recognises(password, user.passwords)
 
     def failed_login(self, client: Client, name: bytes) -> AuthError:
-        """Count and note it; what the client is told."""
+        """Record a failed login and return the error to send to the client."""
         self._metrics.auth_failures += 1
         self._note(client, Refusals("auth", "toplevel", b"AUTH", name[:NAME_BYTES_MAX].decode(errors="replace")))
         return AuthError("invalid username-password pair or user is disabled.", code="WRONGPASS")
@@ -127,21 +135,24 @@ class Guard:
 
     # ------------------------------------------------------------ changes
     def adopt(self, users: Mapping[str, User], *, same: Collection[str] = ()) -> None:
-        """These are the users now. Those named in ``same`` are who they were, although another node has made them."""
+        """Replace the users and re-check every client.
+
+        Users named in ``same`` keep their identity even though another node created them.
+        """
         self.users = {DEFAULT_NAME: DEFAULT, **users}
         for client in self._clients:
-            with contain("listener", client.close):  # apply calls this
+            with contain("listener", client.close):  # called from apply
                 if client.user in same:
                     _hold_to(client, self.users[client.user])
                 if self.may_stay(client):
                     client.reconsider()
                 elif client.changes_users:
-                    client.closing = True  # its own answer still has to be sent
+                    client.closing = True  # the reply to its own ACL change must still be sent
                 else:
                     client.close()
 
     def may_stay(self, client: Client) -> bool:
-        """Give a client the rights that its user has now. False: its connection has to end."""
+        """Apply the user's current permissions to a client. Return False if the client must be disconnected."""
         before, user = client.account, self.users.get(client.user)
         if not client.authenticated or user == before:
             return True
@@ -153,16 +164,16 @@ class Guard:
         return _hold_to(client, user) and (by_itself or not locked_out)
 
     def set_sure(self, sure: bool) -> None:
-        """Whoever is still logged in when the node becomes sure was let in rightly."""
+        """Record whether the users are up to date. Clients still logged in at that point are no longer provisional."""
         if sure != self.sure:
             self.sure = sure
             for client in self._clients:
                 client.provisional = False
                 client.reconsider()
 
-    # ------------------------------------------------------------ what
+    # ------------------------------------------------------------ authorization
     def check(self, client: Client, command: Command, argv: Argv) -> None:
-        """Raise AuthError unless the client may run this."""
+        """Raise AuthError unless the client may run the command."""
         if not client.authenticated and "no_auth" not in command.flags:
             raise AuthError("Authentication required.")
         refusal = None if client.rights is None else client.rights.refusal(command, argv)
@@ -170,17 +181,19 @@ class Guard:
             raise DeniedError(refusal, "toplevel" if client.transaction is None else "multi")
 
     def note(self, client: Client, error: RaftKVError) -> None:
-        """The client is answered this. A command may be checked more than once before its turn comes."""
+        """Record a denial when its error is sent. :meth:`check` cannot, because it may run several times per
+        command.
+        """
         if isinstance(error, DeniedError):
             self._refused(client, error.context, *error.refusal)
 
     def limited(self, client: Client, argv: Argv) -> Argv:
-        """A data command as it goes on: a script takes the rights of its user along."""
+        """Return a data command ready to propose. A restricted user's script is wrapped with the user's permissions."""
         return argv if client.rights is None else wrapped(argv, client.rights, b"%b:%d" % (self._mark, client.id))
 
     @contain("listener")
     def refused_in_script(self, caller: bytes, reason: str, what: bytes) -> None:
-        """Every replica hears of it; the caller's notes it."""
+        """Record a denial inside a script. Every replica calls this, but only the caller's node records it."""
         mark, _, number = caller.partition(b":")
         client = self._clients.get(int(number[:20])) if mark == self._mark and number.isdigit() else None
         if client is not None:
@@ -196,12 +209,12 @@ class Guard:
 
 
 def signature(client: Client, session: bytes) -> bytes:
-    """What follows the id of a session for a user with limits. Ids can be guessed, and a session keeps replies."""
+    """Return the HMAC appended to a restricted user's session id. Ids are guessable, and sessions store replies."""
     return b"" if client.rights is None else hmac.digest(client.account.secret, session, "sha256")[:16].hex().encode()
 
 
 def _hold_to(client: Client, user: User) -> bool:
-    """False when the client listens to, or waits for, what the user may not have."""
+    """Give the client the user's permissions. Return False if they forbid an active subscription or command."""
     client.account = user
     client.rights = rights = rights_of(user.selectors)
     client.seat.permit = None if rights is None else rights.permit
@@ -213,7 +226,7 @@ def _hold_to(client: Client, user: User) -> bool:
 
 
 def _going_on(client: Client) -> list[Argv]:
-    """The commands by which it is still told something."""
+    """Return the client's ongoing commands: a blocked command, a watch, MONITOR, tracking or replication."""
     found = (
         (client.waits_with, client.waits_with),
         (client.follows, client.watches_with),

@@ -1,7 +1,8 @@
-"""Keeps the guard's users in step with the cluster's, and changes those.
+"""Replicates ACL changes and keeps this node's users in sync with the cluster's.
 
-A node that has just started, or has lost its leader, may have missed a change. Until it has passed a read barrier it is not
-*sure*: it judges by what it knows whatever it can do alone, and whatever needs the cluster waits, to be judged afterwards.
+A node that has just started or has lost its leader may have missed a change, so its users are not *up to date* until it
+passes a read barrier. Meanwhile it checks local commands against the users it knows. Commands that need the cluster
+wait and are checked afterwards.
 """
 
 from __future__ import annotations
@@ -26,18 +27,18 @@ from raftkv.server.writes import PeerCalls
 from raftkv.versions import V3
 
 AGAIN_S: Final = 1.0
-"""Between two attempts at what has to succeed in the end."""
+"""The delay between retries of background work that must eventually succeed."""
 LINK_S: Final = 2.0
-"""For so long a link is waited for: a cluster serves before its followers have dialled each other."""
+"""How long to wait for a peer connection. A cluster starts serving before its followers connect to each other."""
 
 T = TypeVar("T")
 Edit: TypeAlias = Callable[[Mapping[str, User]], Mapping[str, User]]
-"""From the users as they are to what they shall be. It runs on a thread, and again if another change comes first."""
+"""Maps the current users to the desired ones. It runs on a thread, and is retried if another change commits first."""
 Done: TypeAlias = Callable[[RaftKVError | None], None]
 
 
 class Registrar:
-    """Of one node."""
+    """Proposes ACL changes through Raft and waits until every member has applied them."""
 
     def __init__(
         self, guard: Guard, beginning: Beginning, part: Users, raft: RaftNode, calls: PeerCalls,
@@ -64,13 +65,13 @@ class Registrar:
         self._on_change()
 
     def stop(self) -> None:
-        """The node ends."""
+        """Cancel background work at shutdown."""
         if self._chores is not None:
             self._chores.cancel()
 
-    # ------------------------------------------------------------ in step
+    # ------------------------------------------------------------ synchronization
     def step(self) -> None:
-        """Now and then."""
+        """Start a catch-up or pending background work if needed. Called periodically."""
         if not (self._guard.sure or self._asking):
             self._asking = True
             self.catch_up(self._asked)
@@ -82,17 +83,19 @@ class Registrar:
         self._asking = False
 
     def on_leader_change(self, _leader: str) -> None:
-        """A cluster that never had users does not pay for them at each election."""
+        """Mark the users as possibly stale. A cluster that has never had users skips this cost at elections."""
         if self._known.revision:
             self._guard.set_sure(False)
 
     def catch_up(self, done: Done) -> None:
-        """Become sure; ``done`` is called from the event loop, with why not."""
+        """Bring the users up to date with a read barrier. ``done`` is called on the event loop with the
+        error, if any.
+        """
         loop = asyncio.get_running_loop()
 
         def passed(error: RaftKVError | None) -> None:
             if error is None:
-                self._adopt(self._part.roster)  # also an older one: after a recovery, history is another
+                self._adopt(self._part.roster)  # even an older roster: recovery can rewrite history
                 self._guard.set_sure(True)
             done(error)
 
@@ -106,14 +109,14 @@ class Registrar:
             await _ended(self.catch_up)
 
     def _on_change(self) -> None:
-        if self._part.roster.revision > self._known.revision:  # else the log is replayed
+        if self._part.roster.revision > self._known.revision:  # otherwise this is log replay
             self._adopt(self._part.roster)
 
     def _adopt(self, roster: Roster) -> None:
         if roster == self._known:
             return
         self._known, founders = roster, self._founders
-        # Each node has hashed the first users' passwords with salt of its own; the first to order them wins.
+        # Each node hashed the initial users' passwords with its own salt. The first node to commit them wins.
         same = [name for name in founders if roster.revision == 1 and _alike(founders[name], roster.users.get(name))]
         admin = founders.get(ADMIN) if self._guard.settings.reset_admin else None
         self._founders = {} if admin is None or admin == roster.users.get(ADMIN) else {ADMIN: admin}
@@ -131,7 +134,7 @@ class Registrar:
             await asyncio.sleep(AGAIN_S)
 
     async def writing(self, write: Callable[[Path, T], None], file: Path, content: T) -> None:
-        """On a thread, one file after the other."""
+        """Write a file on the worker thread, so that writes run one at a time."""
         await asyncio.get_running_loop().run_in_executor(self._thread, write, file, content)
 
     async def _save(self) -> None:
@@ -145,12 +148,12 @@ class Registrar:
 
     # ------------------------------------------------------------ changes
     async def change(self, client: Client, edit: Edit) -> None:
-        """Until every member holds its clients to the change. Raises PartialError when some have not said so."""
+        """Commit an ACL change and wait until every member enforces it. Raises PartialError if some do not confirm."""
         rights = client.account.selectors
         proposed: dict[str, User] = {}
 
         def if_still_allowed(users: Mapping[str, User]) -> Mapping[str, User]:
-            # Else an admin who is being removed could come back by a change that has waited for its turn.
+            # Otherwise an admin who is being removed could restore their access with a change that was already queued.
             if client.closing or client.account.selectors != rights:
                 raise AuthError("this user was changed while the command waited; nothing was done", code="NOPERM")
             edited = edit(users)
@@ -171,12 +174,15 @@ class Registrar:
         missing = sorted(name for name, answer in zip(works, answers, strict=True) if answer is not None)
         if missing:
             raise PartialError(
-                f"the change is committed, but not confirmed by {', '.join(missing)}; it counts there once they have "
+                f"the change is committed, but not confirmed by {', '.join(missing)}; it takes effect there once they have "
                 "caught up with the leader"
             )
 
     async def _order(self, actor: str, edit: Edit | None) -> int:
-        """The index of the entry. Without ``edit`` only the founders are brought in: 0 if another node has done that."""
+        """Commit a change and return its log index.
+
+        Without ``edit``, commit only the initial users, and return 0 if another node has already done so.
+        """
         async with self._one_change:
             while True:
                 await _ended(self.catch_up)
@@ -184,7 +190,7 @@ class Registrar:
                     return 0
                 seen = self._known
                 users = await asyncio.to_thread(edit or dict, seen.users | self._founders)
-                if not (users or seen.revision):  # no reason to leave the formats of older versions
+                if not (users or seen.revision):  # nothing to store, so stay compatible with older formats
                     return 0
                 index = await self._ordered(seen, actor, users)
                 if index:
@@ -205,13 +211,13 @@ class Registrar:
         await _ended(lambda done: self._calls.ask(peer, "users", index, lambda _, error: done(error)))
 
     async def _enforced(self, index: int) -> None:
-        """Until the entry counts here, also after a crash."""
+        """Wait until the entry is applied on this node and saved, so that it also holds after a crash."""
         await _ended(lambda done: self._raft.await_applied(index, done))
         await self._save()
 
     def _enforce(self, index: int, done: Done) -> None:
         def ended(task: asyncio.Future[None]) -> None:
-            error = RaftKVError("this node ends") if task.cancelled() else task.exception()
+            error = RaftKVError("this node is shutting down") if task.cancelled() else task.exception()
             done(None if error is None else RaftKVError(str(error)))
 
         asyncio.ensure_future(self._enforced(index)).add_done_callback(ended)
@@ -225,7 +231,7 @@ async def _ended(start: Callable[[Done], None]) -> None:
 
 
 def _alike(one: User, other: User | None) -> bool:
-    """But for their passwords."""
+    """Return whether two users are equal apart from their passwords."""
     return other is not None and (one.enabled, one.nopass, one.selectors) == (
         other.enabled,
         other.nopass,

@@ -1,6 +1,7 @@
-"""The audit trail of one node: who changed users, members and settings here, and who was refused.
+"""A node's audit log: who changed users, members or settings through this node, and who was denied access.
 
-Changes and refusals have a file each, of JSON lines, so that no flood of refusals pushes a change out. A thread writes them.
+Changes and denials go to separate JSON Lines files, so that a flood of denials cannot rotate a change away. A worker
+thread does the writing.
 """
 
 from __future__ import annotations
@@ -30,17 +31,17 @@ AUDITED: Final = frozenset({
     "RAFT.TRANSFER", "RAFT.ALARM CLEAR", "RAFT.BACKUP BEGIN", "FAULT CUT", "FAULT HEAL", "CLIENT KILL", "CLIENT PAUSE",
 })  # fmt: skip
 FILE_BYTES: Final = 4 * 1024 * 1024
-"""A file of this size takes the place of the one before it."""
+"""The size at which a file is rotated, replacing the previously rotated file."""
 WORD_BYTES: Final = 256
 REFUSALS_A_SECOND: Final = 100
-"""More are counted, and not written."""
+"""The rate limit for writing denials. Denials above it are only counted."""
 ALIKE_S: Final = 60.0
-"""A refusal within this time of one like it is counted with that one."""
+"""Identical denials within this interval of each other are counted in one entry."""
 
 
 @dataclass(slots=True)
 class Refusals:
-    """Of one kind: an entry of ACL LOG."""
+    """An ACL LOG entry, which counts identical denials."""
 
     reason: str
     context: str
@@ -49,11 +50,11 @@ class Refusals:
     count: int = 0
     last: float = 0.0
     client: str = ""
-    """The last one, as CLIENT INFO shows it."""
+    """The most recently denied client, in CLIENT INFO format."""
 
 
 class Trail:
-    """Files are made when there is something to write."""
+    """Writes and reads the audit files, and holds the ACL LOG entries. Files are created on first write."""
 
     def __init__(self, node_id: str, directory: Path, clock: Clock) -> None:
         self._node_id = node_id
@@ -62,18 +63,20 @@ class Trail:
         self._log = logs.get_logger("raftkv.audit")
         self._thread = ThreadPoolExecutor(1, "audit")
         self.recent: dict[tuple[str, str, bytes, str], Refusals] = {}
-        """The newest last."""
+        """The ACL LOG entries, newest last."""
         self._second = self._written = self._left_out = 0
 
     # ------------------------------------------------------------ changes
     def run(self, client: Client, command: Command, argv: Argv, work: Callable[[], Any]) -> Any:
-        """What ``work`` answers, at once or later. How a command ends is noted, also if its client is gone by then."""
+        """Call ``work`` and return its result or awaitable. Record an audited command's outcome, even if the client
+        left.
+        """
         if command.full_name not in AUDITED:
             return work()
         user, words = client.user, " ".join(quoted(word_text(word, WORD_BYTES)) for word in redacted(argv))
 
         def ended(error: BaseException | None) -> None:
-            # The code only: the text may quote a password that was put into the wrong place.
+            # Record only the code, because the message may quote a password that was passed as the wrong argument.
             self.changed(user, client.address, words, "OK" if error is None else getattr(error, "code", "ERR"))
 
         try:
@@ -89,14 +92,16 @@ class Trail:
         return task
 
     def changed(self, user: str, address: str, command: str, outcome: str) -> None:
-        """Note a change, or the attempt at one."""
+        """Record a change or an attempted change."""
         fields = {"user": user, "client": address, "command": command, "outcome": outcome}
         self._log.info("audit", **fields)
         self._add("changes", fields)
 
     # ------------------------------------------------------------ refusals
     def refused(self, new: Refusals, address: str, kept_max: int) -> None:
-        """Of refusals that are alike the first is written, the tenth, the hundredth and so on."""
+        """Count a denial in ACL LOG. Of identical denials, only the 1st, 10th, 100th and so on are written to
+        the file.
+        """
         now, new.what = self._clock.monotonic(), new.what[:WORD_BYTES]
         kind = (new.reason, new.context, new.what, new.user)
         before = self.recent.pop(kind, None)
@@ -122,7 +127,7 @@ class Trail:
 
     # ------------------------------------------------------------ files
     async def read(self, book: Book, count: int) -> list[dict[str, Any]]:
-        """The last ``count`` records, oldest first. Raises OSError."""
+        """Return the last ``count`` records, oldest first. Raises OSError."""
         return await asyncio.get_running_loop().run_in_executor(self._thread, self._read, book, count)
 
     def _files(self, book: Book) -> tuple[Path, Path]:
@@ -145,12 +150,12 @@ class Trail:
             if size >= FILE_BYTES:
                 newer.replace(older)
         except OSError as error:
-            self._log.warning("the audit trail cannot be written", file=str(newer), error=error.strerror)
+            self._log.warning("the audit log cannot be written", file=str(newer), error=error.strerror)
 
     def _read(self, book: Book, count: int) -> list[dict[str, Any]]:
         lines = [line for file in self._files(book) if file.exists() for line in file.read_bytes().splitlines()]
         found = []
         for line in lines[-count:]:
-            with suppress(ValueError, TypeError):  # cut off by a crash or a full disk
+            with suppress(ValueError, TypeError):  # truncated by a crash or a full disk
                 found.append(dict(json.loads(line)))
         return found

@@ -1,4 +1,4 @@
-"""Which keys clients use, and how that changes. Each node observes its own clients; nothing here is replicated."""
+"""Key access analytics. Each node samples the commands of its own clients, and none of this state is replicated."""
 
 from raftkv.server.analytics.estimates import Estimate
 from raftkv.server.analytics.histories import Usage, suggest_ttl

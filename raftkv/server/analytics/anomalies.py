@@ -1,8 +1,9 @@
-"""What in the last minute was unlike all that came before it. Computed from the windows when somebody asks.
+"""Detects unusual traffic in the last minute. Computed from the time windows on request.
 
-A window is compared with the extremes of the earlier ones, not with their mean: a job that runs every minute is usual
-from its second run on. The window just before it is left out, because a burst may have begun there. A difference counts
-when it is large (:data:`FACTOR`) and cannot be chance (:data:`DEVIATIONS_MIN`), neither of arrivals nor of sampling.
+A window is compared with the extremes of earlier windows rather than their mean, so a job that runs every minute is
+normal from its second run on. The immediately preceding window is skipped, because a burst may have started in it. A
+difference is reported if it is large (:data:`FACTOR`) and cannot be explained by random arrivals or sampling
+(:data:`DEVIATIONS_MIN`).
 """
 
 from __future__ import annotations
@@ -17,33 +18,33 @@ from raftkv.server.analytics.estimates import Estimate, unseen
 from raftkv.server.analytics.windows import WINDOW_S, Window, Windows
 
 RECENT: Final = 7
-"""Windows that are judged: a minute, and the open one."""
+"""The number of windows checked: one minute, plus the open window."""
 FIRST_JUDGED: Final = 3
 LEARNING_S: Final = FIRST_JUDGED * WINDOW_S
 FACTOR: Final = 3
 DEVIATIONS_MIN: Final = 5
 USES_MIN: Final = 100
-"""In one window. Less is nobody's trouble."""
+"""The minimum accesses per window for an anomaly. Less traffic is not worth reporting."""
 ANOMALIES_MAX: Final = 100
-"""Of one node; the clearest are told."""
+"""The maximum number of anomalies that a node reports. The most significant are kept."""
 _NONE: Final = Estimate()
 
 
 class Anomaly(msgspec.Struct, array_like=True):
-    """Counts are of one window."""
+    """An unusual access count. All counts are per window."""
 
     kind: str
     key: bytes | None
     ago_s: float
-    """When that window began."""
+    """Seconds since the anomalous window began."""
     seen: int
     usual: int
-    """The most of an earlier window; of a drop, the least."""
+    """The highest count of any earlier window, or the lowest for a traffic drop."""
     deviations: float
 
 
 def anomalies(windows: Windows, database: int, now: float) -> list[Anomaly]:
-    """The clearest first; each kind and key once."""
+    """Return the anomalies of a database, most significant first, with at most one per kind and key."""
     row = list(windows.all)
     found: list[Anomaly] = []
     for at in range(max(FIRST_JUDGED, len(row) - RECENT), len(row)):
@@ -63,20 +64,20 @@ def anomalies(windows: Windows, database: int, now: float) -> list[Anomaly]:
 
 
 def _rises(window: Window, earlier: Sequence[Window], database: int) -> Iterator[tuple[str, bytes | None, int, int]]:
-    """What may have risen: kind, key, its count, and the greatest before."""
+    """Yield the candidates for a spike: kind, key, count, and the highest earlier count."""
     total, totals = window.databases.get(database, _NONE), [one.databases.get(database, _NONE) for one in earlier]
     yield "read-spike", None, total.reads, max(one.reads for one in totals)
     yield "write-spike", None, total.writes, max(one.writes for one in totals)
     for place, count in window.keys.items():
-        if place[0] == database and count.uses >= DEVIATIONS_MIN**2 * window.weight:  # else it cannot be clear enough
+        if place[0] == database and count.uses >= DEVIATIONS_MIN**2 * window.weight:  # a lower count cannot be significant
             usual = max(one.keys.get(place, _NONE).uses or one.forgotten.get(database, 0) for one in earlier)
             yield "key-burst", place[1], count.uses, usual
 
 
 def _excess(high: int, high_weight: int, low: int, low_weight: int) -> float:
-    """By how many standard deviations one count is above another; 0 unless that is an anomaly.
+    """Return by how many standard deviations ``high`` exceeds ``low``, or 0 if the difference is not an anomaly.
 
-    Random arrivals of which one in ``weight`` is picked have a variance of ``weight`` times their count.
+    Poisson arrivals sampled at one in ``weight`` have a variance of ``weight`` times their count.
     """
     low += unseen(low_weight)
     if high < max(USES_MIN, FACTOR * low):

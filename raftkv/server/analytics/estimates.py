@@ -1,7 +1,7 @@
-"""A count made of samples, which knows how far off it may be.
+"""A count estimated from samples, with error bounds.
 
-A use that was picked with a chance of one in ``w`` stands for ``w`` uses, and adds ``w * (w - 1)`` to the variance
-(Horvitz and Thompson). While every use is picked, the count is exact and both of its bounds are the count itself.
+An access sampled with probability one in ``w`` represents ``w`` accesses and adds ``w * (w - 1)`` to the variance (the
+Horvitz-Thompson estimator). While every access is sampled, the count is exact and equal to both of its bounds.
 """
 
 from __future__ import annotations
@@ -12,22 +12,22 @@ from typing import Final
 import msgspec
 
 DEVIATIONS: Final = 3
-"""Between a count and its bounds."""
+"""The number of standard deviations between a count and each of its bounds."""
 
 
 class Estimate(msgspec.Struct, array_like=True, gc=False):
-    """Uses of a key, or of all keys of a database."""
+    """The estimated accesses to one key, or to all keys of a database."""
 
     uses: int = 0
     writes: int = 0
-    """Among the uses."""
+    """The number of ``uses`` that were writes."""
     samples: int = 0
     variance: int = 0
     missed: int = 0
-    """So many more may have been forgotten, or have passed between the samples."""
+    """An upper bound on further accesses that were discarded or fell between samples."""
 
     def note(self, weight: int, write: bool) -> None:
-        """One sample."""
+        """Add one sample."""
         self.uses += weight
         self.samples += 1
         self.variance += weight * (weight - 1)
@@ -35,7 +35,7 @@ class Estimate(msgspec.Struct, array_like=True, gc=False):
             self.writes += weight
 
     def add(self, other: Estimate) -> None:
-        """That of another time, or another node."""
+        """Merge in the estimate from another window or node."""
         self.uses += other.uses
         self.writes += other.writes
         self.samples += other.samples
@@ -56,5 +56,5 @@ class Estimate(msgspec.Struct, array_like=True, gc=False):
 
 
 def unseen(weight: int) -> int:
-    """Of so many uses at least one is picked, 19 times in 20, where one in ``weight`` is (the rule of three)."""
+    """Return how many accesses could go unsampled at a rate of one in ``weight`` (95% bound, by the rule of three)."""
     return 3 * (weight - 1)

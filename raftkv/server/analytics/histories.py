@@ -1,4 +1,4 @@
-"""How single keys were used, for as long as they stay among those seen last; and which time to live suits that."""
+"""Tracks the access history of recently used keys, and suggests a TTL from that history."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from raftkv.server.analytics.estimates import Estimate, unseen
 from raftkv.server.analytics.windows import Place
 
 HISTORIES_MAX: Final = 8192
-"""One more pushes out the key that was not seen for the longest time."""
+"""The maximum number of tracked keys. Beyond it, the least recently seen key is evicted."""
 TTL_S_MIN: Final = 60
 READ_PAUSES: Final = 10
-"""A cache that is filled on a miss, and keeps a value for so many mean pauses between reads, hits 10 times in 11."""
+"""The TTL in mean intervals between reads. With this TTL a read-through cache hits 10 times out of 11."""
 WRITE_PAUSES: Final = 3
-"""Of writes that come at random, 19 in 20 follow the one before within so many mean pauses."""
+"""The TTL in mean intervals between writes. 95% of random (Poisson) writes follow the previous one within it."""
 USES_MIN: Final = 3
-"""Fewer show no rhythm."""
+"""The minimum number of accesses needed to estimate an interval."""
 _CONFIDENCE: Final = (("high", 100, 600), ("medium", 10, 60), ("low", 0, 0))
-"""With the samples and the seconds of observation that each needs."""
+"""Each confidence level, with the samples and seconds of observation that it requires."""
 
 
 class _History(Estimate, gc=False):
@@ -33,18 +33,18 @@ class _History(Estimate, gc=False):
 
 
 class Usage(msgspec.Struct, array_like=True):
-    """Of one key. Times are seconds ago, so that the clocks of nodes need not agree; inf: never."""
+    """The accesses to one key. Times are in seconds ago (inf for never), so node clocks need not agree."""
 
     count: Estimate
     complete: bool
-    """False: earlier uses may have been forgotten."""
+    """False if earlier accesses may have been evicted from the history."""
     first_s: float = 0.0
     read_s: float = inf
     written_s: float = inf
 
     @classmethod
     def of(cls, parts: Sequence[Usage]) -> Usage:
-        """The sum of what several nodes saw."""
+        """Combine the usage reported by several nodes."""
         count = Estimate()
         for one in parts:
             count.add(one.count)
@@ -55,16 +55,16 @@ class Usage(msgspec.Struct, array_like=True):
 
 
 class Histories:
-    """Of one node."""
+    """An LRU table of the per-key access histories on one node."""
 
     def __init__(self) -> None:
         self._keys: OrderedDict[Place, _History] = OrderedDict()
         self._complete = True
         self.weight = 1
-        """At worst, one command in so many was picked."""
+        """The coarsest sampling rate so far: one command in this many."""
 
     def note(self, place: Place, weight: int, write: bool, now: float) -> None:
-        """One sample."""
+        """Add one sample for a key."""
         history = self._keys.get(place)
         if history is None:
             history = self._keys[place] = _History(first=now, complete=self._complete)
@@ -80,7 +80,7 @@ class Histories:
             history.read = now
 
     def usage(self, place: Place, now: float) -> Usage:
-        """Also of a key that was never seen."""
+        """Return the usage of a key, which is empty if the key was never seen."""
         count = Estimate(missed=unseen(self.weight))
         history = self._keys.get(place)
         if history is None:
@@ -90,7 +90,7 @@ class Histories:
 
 
 class Suggestion(NamedTuple):
-    """A time to live; None where too little was seen."""
+    """A suggested TTL. ``ttl_s`` is None if there is too little data."""
 
     ttl_s: int | None
     confidence: str
@@ -98,7 +98,7 @@ class Suggestion(NamedTuple):
 
 
 def suggest_ttl(usage: Usage) -> Suggestion:
-    """The shortest life with which the key is nearly always there when it is used again."""
+    """Suggest the shortest TTL with which the key almost always still exists at its next access."""
     count = usage.count
     rhythms = [
         (pauses * usage.first_s / uses, f"{verb} every {usage.first_s / uses:.3g} s on average; {pauses} times that")
@@ -106,7 +106,7 @@ def suggest_ttl(usage: Usage) -> Suggestion:
         if min(uses, count.samples) >= USES_MIN
     ]
     if not rhythms:
-        return Suggestion(None, "none", f"too little was seen: it takes {USES_MIN} reads or {USES_MIN} writes")
+        return Suggestion(None, "none", f"not enough data: at least {USES_MIN} reads or {USES_MIN} writes are needed")
     ttl_s, reason = max(rhythms)
     if ttl_s < TTL_S_MIN:
         ttl_s, reason = TTL_S_MIN, f"{reason}, but at least {TTL_S_MIN} s"

@@ -1,9 +1,9 @@
-"""Picks the commands that are looked at: all while there are few, and a fixed number a second under load.
+"""Samples commands for analytics: all of them at low traffic, and a fixed number per second under load.
 
-Looking costs credit, which time brings back. While there is credit, every command is picked. In debt, the chance halves
-with every :data:`HALVING` owed, so it settles where spending equals income, whatever the load. The distance to the next
-pick is drawn from the geometric distribution: that is the same as a throw for each command, so no rhythm of a client can
-hide a key, and a batch in which nothing is picked costs one subtraction.
+Sampling spends credit that refills over time, like a token bucket. While credit remains, every command is sampled. In
+debt, the sampling probability halves for every :data:`HALVING` owed, so at any load it settles where spending equals
+the refill rate. The gap to the next sample is drawn from a geometric distribution, which is equivalent to a coin flip
+per command. A periodic access pattern therefore cannot hide a key, and a batch with no sample costs one subtraction.
 """
 
 from __future__ import annotations
@@ -22,48 +22,50 @@ from raftkv.server.analytics.histories import Histories
 from raftkv.server.analytics.windows import Windows
 
 CREDIT_PER_S: Final = 100
-"""One pays for a look at one key."""
+"""The refill rate. Recording one key costs one credit."""
 CREDIT_MAX: Final = 5_000
 HALVING: Final = 100
 DEBT_MAX: Final = 20 * HALVING
 PARSED_BYTES_PER_CREDIT: Final = 4096
 KEYS_MAX: Final = 256
-"""Of a command with more keys, about so many are looked at."""
+"""The approximate number of keys recorded from a command that has more keys than this."""
 NAME_BYTES_MAX: Final = 128
 _NEVER: Final = 1 << 62
 
 
 def short_name(key: bytes) -> bytes:
-    """What is kept of a key's name: of a long one its beginning and a hash."""
+    """Return the key name to store. A long name is shortened to a prefix plus a hash."""
     return key if len(key) <= NAME_BYTES_MAX else b"%b...%b" % (key[:NAME_BYTES_MAX], xxh3_64_hexdigest(key).encode())
 
 
 class Sampler:
-    """Of one node. It knows the time from :meth:`step` alone."""
+    """Samples one node's commands. Its clock advances only through :meth:`step`."""
 
     def __init__(self, now: float, rng: Random) -> None:
         self._rng = rng
         self.now = now
         self.enabled = True
         self.skip = 0
-        """Commands that pass before the next is picked. Who has no more than that may just subtract them."""
+        """The number of commands to skip before the next sample. A caller with no more than this may just subtract
+        them.
+        """
         self.reset()
 
     def reset(self) -> None:
-        """Forget all that was seen."""
+        """Discard all collected data."""
         self.windows = Windows(self.now)
         self.histories = Histories()
         self._credit = float(CREDIT_MAX)
         self._draw()
 
     def enable(self, wanted: bool) -> None:
-        """Counts with a gap in them would be wrong: they begin anew."""
+        """Turn sampling on or off. Switching resets the counts, because a gap would make them wrong."""
         if wanted != self.enabled:
             self.enabled = wanted
             self.reset()
 
     def step(self, now: float) -> None:
-        """Time has passed; several times a second."""
+        """Advance the clock and refill the credit. Called several times per second."""
         self._credit = min(CREDIT_MAX, self._credit + (now - self.now) * CREDIT_PER_S)
         self.now = now
         self.windows.step(now)
@@ -84,7 +86,7 @@ class Sampler:
             self.histories.weight = max(self.histories.weight, weight)
 
     def picks(self, count: int) -> Iterator[int]:
-        """Which of the next ``count`` commands are to be given to :meth:`look`, each before the next is drawn."""
+        """Yield which of the next ``count`` commands to sample. Pass each to :meth:`record` before taking the next."""
         at = self.skip
         while at < count:
             yield at
@@ -93,7 +95,7 @@ class Sampler:
         self.skip = at - count
 
     def offer(self, database: int, commands: Sequence[Argv]) -> None:
-        """Commands that are parsed already."""
+        """Sample from a batch of commands that are already parsed."""
         if self.skip >= len(commands):
             self.skip -= len(commands)
             return
@@ -101,15 +103,15 @@ class Sampler:
             self.look(database, commands[at])
 
     def parsed(self, size_bytes: int) -> None:
-        """So much had to be parsed to get at a pick."""
+        """Charge credit for the bytes that had to be parsed to reach a sampled command."""
         self._credit -= size_bytes / PARSED_BYTES_PER_CREDIT
 
     def look(self, database: int, argv: Argv) -> None:
-        """Count the keys of a command that was picked."""
+        """Count the keys of a sampled command."""
         self._credit -= 1
         try:
             command = lookup(argv)
-            if argv[0] == AS:  # the script of a user with limits, behind its rules and its caller
+            if argv[0] == AS:  # a restricted user's script follows the rules and the caller
                 command = lookup(argv := argv[3:])
             keys = command.keys_of(argv)
         except CommandError:

@@ -1,4 +1,4 @@
-"""Asks all members what they have seen. Who does not answer in time is left out: an answer says whom it covers."""
+"""Collects analytics from all members. Members that do not reply in time are omitted, and the result shows which."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from raftkv.server.analytics.windows import Ranking
 from raftkv.versions import V3
 
 ANALYTICS_MARK: Final = b"K"
-"""Begins each message, as :data:`raftkv.server.writes.CALL_MARK` does those of another kind."""
+"""The first byte of each analytics message, as :data:`raftkv.server.writes.CALL_MARK` is for peer calls."""
 PATIENCE_S: Final = 1.0
 
 
 class Question(msgspec.Struct, array_like=True):
-    """What is wanted."""
+    """An analytics query sent to each member."""
 
     about: Literal["usage", "ranking", "anomalies"]
     database: int
@@ -30,19 +30,19 @@ class Question(msgspec.Struct, array_like=True):
 
 
 class Report(msgspec.Struct, array_like=True):
-    """Of one node; only what was asked for is filled in."""
+    """One node's response to a query. Only the requested field is filled in."""
 
     window_s: float
     weight: int
-    """At worst, one command in so many was looked at."""
+    """The coarsest sampling rate used: one command in this many."""
     usage: Usage | None = None
     ranking: Ranking | None = None
     anomalies: list[Anomaly] | None = None
-    """None also while the node has seen too little to compare with."""
+    """Also None while the node has too little history for a baseline."""
 
 
 class _Message(msgspec.Struct, array_like=True):
-    """A question, or else the answer to the one of that number."""
+    """A query, or the response to the query with the same number."""
 
     number: int
     question: Question | None = None
@@ -54,7 +54,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Survey:
-    """Both sides. A client has one question under way at most, which bounds them."""
+    """Sends analytics queries to peers and responds to theirs. Each client has at most one query in flight."""
 
     def __init__(self, raft: RaftNode, sampler: Sampler) -> None:
         self._raft = raft
@@ -62,8 +62,8 @@ class Survey:
         self._asked: dict[int, dict[str, asyncio.Future[Report | None]]] = {}
 
     async def ask(self, question: Question) -> dict[str, Report | None]:
-        """By member, this one too. None: it did not answer, or observes nothing."""
-        raft, number = self._raft, secrets.randbits(63)  # an answer to this node's former life finds nobody
+        """Return the report of each member, including this node. None means no reply, or that analytics are off."""
+        raft, number = self._raft, secrets.randbits(63)  # random, so that replies to an earlier incarnation never match
         question = msgspec.structs.replace(question, key=short_name(question.key))
         reports: dict[str, Report | None] = dict.fromkeys(raft.status().peers)
         data = ANALYTICS_MARK + _encode(_Message(number, question))
@@ -81,7 +81,7 @@ class Survey:
         return reports | {peer: answer.result() for peer, answer in awaited.items() if answer.done()}
 
     def on_message(self, peer: str, data: bytes) -> None:
-        """Raises ProtocolError for what no node of this version sends."""
+        """Handle a query or response from a peer. Raises ProtocolError for a malformed message."""
         try:
             message = _decode(data[len(ANALYTICS_MARK) :])
         except (msgspec.DecodeError, UnicodeDecodeError) as error:

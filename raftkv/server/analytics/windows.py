@@ -1,4 +1,4 @@
-"""The last five minutes, in windows of ten seconds: how much each database was used, and its busiest keys."""
+"""Access counts per database and for the hottest keys over the last five minutes, in ten-second windows."""
 
 from __future__ import annotations
 
@@ -13,23 +13,25 @@ from raftkv.server.analytics.estimates import Estimate, unseen
 WINDOW_S: Final = 10
 WINDOWS: Final = 30
 KEPT_MAX: Final = 256
-"""Keys of a window that has ended; the rest is forgotten. The open one has no more than the sampler's credit allows."""
+"""The number of keys that a closed window keeps. The open window is bounded by the sampler's credit."""
 RANKED_MAX: Final = 1000
 
 Place: TypeAlias = tuple[int, bytes]
-"""Database and key."""
+"""A database number and a key."""
 
 
 class Ranking(msgspec.Struct, array_like=True):
-    """The busiest keys of a database."""
+    """The hottest keys of a database."""
 
     keys: dict[bytes, Estimate] = {}
     others: int = 0
-    """No key that is left out was counted more often."""
+    """An upper bound on the count of any key that is not listed."""
 
     @classmethod
     def of(cls, parts: Iterable[Ranking]) -> Ranking:
-        """The sum, busiest first. Where a part leaves a key out, it may have had as many uses as ``others`` says."""
+        """Merge rankings, hottest key first. A key missing from a part may have had up to that part's
+        ``others`` uses.
+        """
         sums: dict[bytes, Estimate] = defaultdict(Estimate)
         others = 0
         for part in parts:
@@ -45,43 +47,43 @@ class Ranking(msgspec.Struct, array_like=True):
 
 
 class Window:
-    """What was seen in ten seconds."""
+    """The samples of one ten-second window."""
 
     def __init__(self, began: float) -> None:
         self.began = began
         self.keys: dict[Place, Estimate] = defaultdict(Estimate)
         self.databases: dict[int, Estimate] = defaultdict(Estimate)
         self.forgotten: dict[int, int] = {}
-        """By database: the greatest count among the keys that were not kept."""
+        """The highest count among the discarded keys, per database."""
         self.weight = 1
-        """At worst, one command in so many was picked."""
+        """The coarsest sampling rate in this window: one command in this many."""
 
     def note(self, place: Place, weight: int, write: bool) -> None:
-        """One sample."""
+        """Add one sample for a key."""
         self.keys[place].note(weight, write)
         self.databases[place[0]].note(weight, write)
 
     def close(self) -> None:
-        """Keep the busiest keys only."""
+        """Discard all but the hottest keys."""
         ranked = sorted(self.keys.items(), key=lambda one: -one[1].uses)
         self.keys = dict(ranked[:KEPT_MAX])
         self.forgotten = {database: one.uses for (database, _), one in reversed(ranked[KEPT_MAX:])}
 
     def ranking(self, database: int) -> Ranking:
-        """In no order."""
+        """Return this window's keys for a database, unsorted."""
         keys = {key: one for (number, key), one in self.keys.items() if number == database}
         return Ranking(keys, self.forgotten.get(database, 0))
 
 
 class Windows:
-    """Oldest first, without gaps; the last one is open."""
+    """A contiguous series of windows, oldest first. The last window is open."""
 
     def __init__(self, now: float) -> None:
         self.open = Window(now)
         self.all = deque([self.open], WINDOWS)
 
     def step(self, now: float) -> None:
-        """Begin a new window when it is time."""
+        """Close the open window and start a new one if its time has elapsed."""
         while now >= self.open.began + WINDOW_S:
             self.open.close()
             self.open = Window(self.open.began + WINDOW_S)
@@ -89,10 +91,10 @@ class Windows:
 
     @property
     def weight(self) -> int:
-        """At worst, one command in so many was picked."""
+        """The coarsest sampling rate in any window: one command in this many."""
         return max(one.weight for one in self.all)
 
     def ranking(self, database: int) -> Ranking:
-        """Over all windows."""
+        """Return the ranking of a database over all windows."""
         between_samples = Ranking(others=unseen(self.weight))
         return Ranking.of([between_samples, *(one.ranking(database) for one in self.all)])

@@ -1,12 +1,12 @@
-"""Data over HTTP (docs/http.md). A request becomes commands, and these take the way of any client's.
+"""The HTTP data API (docs/http.md). Each request is translated to commands that follow the same path as a RESP client's.
 
-service    a request's way, from its first line to its answer
-browsers   which pages may ask
-reading    target, credentials, parameters and body, as tools really send them
-routes     one declaration and one function for each; ``shapes`` are their types, ``openapi`` describes both
-running    the commands of a route, with consistency, idempotency key and log index
-line       a client's connection without a socket
-problems   errors
+service      handles a request, from the request line to the response
+browsers     blocks cross-origin requests from web pages
+parsing      parses the target, credentials, parameters and body
+routes       one function per route; ``schemas`` holds their types, and ``openapi`` describes both
+execution    runs a route's commands, with consistency level, idempotency key and log index
+connection   an in-process client connection without a socket
+problems     error responses
 """
 
 from raftkv.server.api.service import Api

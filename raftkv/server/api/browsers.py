@@ -1,10 +1,9 @@
-"""Any page that somebody opens can make their browser send requests here, from inside their network. They are refused.
+"""Rejects cross-origin browser requests. Any web page can make a browser send requests from inside its network.
 
-- A script's request, and any POST, names the page in ``Origin``.
-- An image, a frame or a link does not, but says ``Sec-Fetch-Site``. Where it does not even that, it is a GET, which changes
-  nothing, and :data:`ALWAYS` keeps the page from using the answer.
-- A page whose own name was pointed at this address (DNS rebinding) is no stranger to the browser, but has that name in
-  ``Host``.
+- Requests from scripts, and all POST requests, name the page in ``Origin``.
+- Images, frames and links send ``Sec-Fetch-Site`` instead. A request with neither header is a GET, which changes
+  nothing, and :data:`SECURITY_HEADERS` stops the page from using the response.
+- With DNS rebinding the browser considers the page same-origin, but ``Host`` then carries the page's own host name.
 """
 
 from __future__ import annotations
@@ -26,25 +25,25 @@ ALWAYS: Final = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Content-Security-Policy": "default-src 'none'; frame-ancestors 'none'",
 }
-"""Headers of every answer."""
+"""The headers added to every response."""
 _PORT: Final = re.compile(r"\.?(:[0-9]*)?\Z")
 _NOT_IN_DNS: Final = re.compile(r"localhost|[0-9]+(\.[0-9]+){3}|\[[0-9a-f:.]+\]")
 
 
 def admit(request: web.BaseRequest, settings: Settings) -> dict[str, str]:
-    """The headers that let the asking page, if there is one, read the answer. Raises ProblemError."""
+    """Check the request's host and origin, and return the CORS headers for the response. Raises ProblemError."""
     host = _PORT.sub("", request.headers.get("Host", "localhost").lower())
     if not (_NOT_IN_DNS.fullmatch(host) or _is_own(host, settings)):
-        raise ProblemError("HOST", f"this node does not know itself as {host!r}; add that name to api_hosts")
+        raise ProblemError("HOST", f"{host!r} is not a known host name of this node; add that name to api_hosts")
     origin = request.headers.get("Origin")
     if origin is None:
         if request.headers.get("Sec-Fetch-Site", "none") not in {"none", "same-origin"}:
             raise ProblemError(
-                "ORIGIN", "pages may not link to or embed this address; those of api_origins may fetch it"
+                "ORIGIN", "pages may not link to or embed this address; pages listed in api_origins may fetch it"
             )
         return {}
     if origin.lower() not in settings.api_origins:
-        raise ProblemError("ORIGIN", f"pages of {origin!r} may not ask; api_origins lists those that may")
+        raise ProblemError("ORIGIN", f"origin {origin!r} is not allowed; add it to api_origins")
     return {
         "Access-Control-Allow-Origin": origin,
         "Access-Control-Expose-Headers": f"{INDEX}, {REPLAYED}, Retry-After",
@@ -53,7 +52,7 @@ def admit(request: web.BaseRequest, settings: Settings) -> dict[str, str]:
 
 
 def preflight(methods: str) -> web.Response:
-    """The answer to OPTIONS, which a browser sends without credentials."""
+    """Return the response to a CORS preflight (OPTIONS), which browsers send without credentials."""
     headers = {
         "Allow": methods,
         "Access-Control-Allow-Methods": methods,

@@ -1,7 +1,8 @@
-"""A client's connection without a socket: the only way from an HTTP request to the data.
+"""An in-process client connection, which is the only path from an HTTP request to the data.
 
-It is the very :class:`Connection` that speaks RESP, so users, alarms, limits and statistics cannot differ between the
-two. Each request gets a new one: behind a proxy, the requests of many users share an HTTP connection.
+It wraps the same :class:`Connection` that serves RESP, so users, alarms, limits and statistics behave identically for
+both protocols. Each request gets a new connection, because a proxy may send many users' requests over one HTTP
+connection.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from raftkv.server.connections import Connection, Host
 
 
 class Line(asyncio.Transport):
-    """The transport of one connection, and the client at its other end. To be closed."""
+    """Acts as both the transport of a RESP connection and the client that uses it. The caller must close it."""
 
     def __init__(self, node: Host, outer: asyncio.BaseTransport) -> None:
-        """``outer`` is the HTTP connection, which knows who asks."""
+        """``outer`` is the HTTP connection's transport, which supplies the peer address and certificate."""
         super().__init__()
         self.node = node
         self.index = 0
-        """The last entry that was applied here when the last reply was made."""
+        """This node's applied index when the last reply was written."""
         self._outer = outer
         self._unread: list[bytes] = []
         self._news = asyncio.Event()
@@ -33,14 +34,16 @@ class Line(asyncio.Transport):
         self._connection = Connection(node)
         self._connection.connection_made(self)
         if self._closed:
-            raise ProblemError("TRYAGAIN", "this node has as many clients as maxclients allows")
+            raise ProblemError("TRYAGAIN", "this node has reached maxclients")
         self.client = self._connection.client
         self.client.name = "http"
 
     async def ask(self, *commands: Argv, writes: bool = False) -> Any:
-        """The reply to the last of them. Raises ProblemError for the first that fails, and when the line is closed."""
+        """Run commands and return the last reply. Raises ProblemError on the first error or if the connection
+        closes.
+        """
         if self._closed:
-            raise ProblemError("CLOSED", "the node has ended this request before it did anything")
+            raise ProblemError("CLOSED", "the node closed this request before running it")
         self._connection.data_received(encode_commands(commands))
         parser = ReplyParser()
         replies: list[Any] = []
@@ -55,12 +58,12 @@ class Line(asyncio.Transport):
         if len(replies) < len(commands):
             raise ProblemError(
                 "UNKNOWN" if writes else "CLOSED",
-                "the node has ended this request under way: it stops, the user was removed, the client was killed, "
+                "the node closed this request while running it: the node is stopping, the user was removed, the client was killed, "
                 "the reply is above client_output_buffer_limit, or there was an internal error",
             )
         return replies[-1]
 
-    # ------------------------------------------------------------ what the connection sees
+    # ------------------------------------------------------------ transport interface
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not self._closed:
             self._unread.append(bytes(data))
@@ -85,9 +88,9 @@ class Line(asyncio.Transport):
         return 0
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Replies are taken as they come."""
+        """Do nothing, because replies are consumed as they arrive."""
 
     def pause_reading(self) -> None:
-        """Nothing is sent anyway before all is answered."""
+        """Do nothing, because no more commands are sent until all replies have arrived."""
 
     resume_reading = pause_reading

@@ -1,4 +1,4 @@
-"""The OpenAPI description, made of the declarations that the routes work by."""
+"""Generates the OpenAPI document from the route declarations."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _KEY: Final = {
     "schema": {"type": "string", "minLength": 1},
 }  # fmt: skip
 _IDEMPOTENCY_KEY: Final = {
-    "name": IDEMPOTENCY_KEY, "in": "header", "description": "Repetitions with this key get the first attempt's answer.",
+    "name": IDEMPOTENCY_KEY, "in": "header", "description": "Retries with the same key get the response of the first attempt.",
     "schema": {"type": "string", "pattern": IDEMPOTENCY_KEY_PATTERN},
 }  # fmt: skip
-_INDEX: Final = {INDEX: {"description": "A log index that covers this answer.", "schema": {"type": "integer"}}}
-_REPLAYED: Final = {REPLAYED: {"description": "The answer is an earlier attempt's.", "schema": {"type": "boolean"}}}
+_INDEX: Final = {INDEX: {"description": "A log index that covers this response.", "schema": {"type": "integer"}}}
+_REPLAYED: Final = {REPLAYED: {"description": "The response is replayed from an earlier attempt.", "schema": {"type": "boolean"}}}
 _SECURITY: Final = {
     "basic": {"type": "http", "scheme": "basic"},
     "bearer": {"type": "http", "scheme": "bearer", "description": "USER:TOKEN, or TOKEN for the default user."},
@@ -34,7 +34,7 @@ _SECURITY: Final = {
 
 @cache
 def describe() -> dict[str, Any]:
-    """The whole document. It is served to anybody, so it tells nothing of this cluster."""
+    """Return the OpenAPI document. It is served without authentication, so it reveals nothing about this cluster."""
     routes = [one for methods in ROUTES.values() for one in methods.values()]
     shapes = [shape for one in routes for shape in (one.body, one.answer) if shape not in {None, bytes}]
     _, schemas = msgspec.json.schema_components([*shapes, Problem], ref_template=_SCHEMA)
@@ -47,7 +47,7 @@ def describe() -> dict[str, Any]:
     }
     return {
         "openapi": "3.1.0",
-        "info": {"title": "raftkv", "version": __version__, "description": "Any node takes any request."},
+        "info": {"title": "raftkv", "version": __version__, "description": "Any node accepts any request."},
         "security": [{name: []} for name in _SECURITY],
         "paths": {
             path: {method.lower(): _operation(one, problems) for method, one in methods.items()}
@@ -78,7 +78,7 @@ def _parameters(route: Route) -> Iterator[dict[str, Any]]:
     if "key" in route.takes:
         yield _KEY
     for name, field in msgspec.json.schema(route.query)["$defs"][route.query.__name__]["properties"].items():
-        schema = field.get("anyOf", [field])[0]  # a URL has no null: the parameter is left out
+        schema = field.get("anyOf", [field])[0]  # a URL cannot express null; the parameter is omitted instead
         yield {"name": name, "in": "query", "description": schema.pop("description", ""), "schema": schema}
     if route.writes:
         yield _IDEMPOTENCY_KEY

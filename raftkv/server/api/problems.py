@@ -1,4 +1,4 @@
-"""Every error of the API is a problem document (RFC 9457) that says whether the request certainly did nothing."""
+"""API errors as RFC 9457 problem documents. Each one states whether the request definitely had no effect."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftkv.errors import RaftKVError, UnknownOutcomeError
 
 PROBLEM_JSON: Final = "application/problem+json"
 DETAIL_CHARACTERS_MAX: Final = 1000
-"""A message may quote what was sent."""
+"""The length limit of an error's detail, which may quote the request."""
 STATUSES: Final = {
     "ERR": 400, "INVALID": 400,
     "NOAUTH": 401, "WRONGPASS": 401,
@@ -32,24 +32,24 @@ STATUSES: Final = {
     "UNKNOWN": 504,
     "NOSPACE": 507, "OOM": 507,
 }  # fmt: skip
-"""By code. A command's error of any other code is 400."""
+"""The HTTP status for each error code. Command errors with any other code map to 400."""
 _HEADERS: Final = {401: {"WWW-Authenticate": 'Basic realm="raftkv", charset="UTF-8"'}, 503: {"Retry-After": "1"}}
 _DISCARDED: Final = "Transaction discarded because of: "
 _INTERNAL: Final = "internal error"
 
 
 class Problem(Struct):
-    """Why there is no result."""
+    """An error response (RFC 9457)."""
 
     title: str
     status: int
-    code: Annotated[str, Meta(description="For programs; of a command's error, its first word.")]
+    code: Annotated[str, Meta(description="Machine-readable code. For a command error, its first word.")]
     detail: str
     definite: Annotated[bool, Meta(description="True: this attempt changed nothing. False: it may have, or still may.")]
 
 
 class ProblemError(RaftKVError):
-    """Ends a request."""
+    """An error that ends a request with a problem document."""
 
     def __init__(
         self, code: str, message: str, *, definite: bool = True, headers: Mapping[str, str] | None = None
@@ -60,7 +60,7 @@ class ProblemError(RaftKVError):
         self._headers = headers or {}
 
     def response(self) -> web.Response:
-        """What the client is told."""
+        """Build the HTTP response for this error."""
         detail = self.message[:DETAIL_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
         problem = Problem(HTTPStatus(self.status).phrase, self.status, self.code, detail, self.definite)
         return web.Response(
@@ -70,10 +70,10 @@ class ProblemError(RaftKVError):
 
 
 def problem_of(reply: RaftKVError) -> ProblemError:
-    """Of a command's error. That there was a transaction is our business: the client hears of the cause."""
+    """Convert a command error. The transaction is an implementation detail, so EXECABORT is replaced by its cause."""
     if reply.code == "EXECABORT" and reply.message.startswith(_DISCARDED):
         code, _, message = reply.message.removeprefix(_DISCARDED).partition(" ")
         return ProblemError(code, message)
-    if reply.message.startswith(_INTERNAL):  # code ERR would blame the request
+    if reply.message.startswith(_INTERNAL):  # the code ERR would blame the request
         return ProblemError("INTERNAL", reply.message, definite=reply.code != UnknownOutcomeError.code)
     return ProblemError(reply.code, reply.message)

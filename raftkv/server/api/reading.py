@@ -1,4 +1,4 @@
-"""The parts of a request, as tools really send them. Each function raises ProblemError for what it cannot take."""
+"""Parses the parts of a request, tolerating the quirks of common tools. Invalid input raises ProblemError."""
 
 from __future__ import annotations
 
@@ -24,9 +24,10 @@ _CHARSETS: Final = frozenset({"utf-8", "utf8", "us-ascii", "utf-16", "utf-16le",
 
 
 def target_of(request: web.BaseRequest) -> tuple[str, bytes, str]:
-    """The path as it is declared, the key, and the query.
+    """Return the route's declared path, the key and the query string.
 
-    Taken from the bytes that came: a router would drop dots, join slashes, and leave what is no UTF-8 encoded.
+    They are parsed from the raw request, because a router would remove dot segments, merge slashes and leave non-UTF-8
+    bytes encoded.
     """
     path, _, query = _AUTHORITY.sub("", request.raw_path).partition("?")
     first, _, key = path[1:].partition("/")
@@ -39,12 +40,12 @@ def target_of(request: web.BaseRequest) -> tuple[str, bytes, str]:
 
 
 def parameters_of(query: str, shape: type[Where]) -> Where:
-    """What stands after the question mark."""
+    """Parse and validate the query string."""
     try:
         pairs = parse_qsl(_as_sent(query).decode(), keep_blank_values=True, errors="strict")
         if len(dict(pairs)) < len(pairs):
             raise ProblemError("INVALID", "a parameter is given twice")
-        if any(name == "ttl" and value.lower() == "null" for name, value in pairs):  # msgspec would read: for ever
+        if any(name == "ttl" and value.lower() == "null" for name, value in pairs):  # msgspec would read null as "no expiry"
             raise ProblemError("INVALID", "ttl is a number of seconds; leave it out for none")
         return msgspec.convert(dict(pairs), shape, strict=False)
     except (msgspec.ValidationError, UnicodeError) as error:
@@ -52,7 +53,7 @@ def parameters_of(query: str, shape: type[Where]) -> Where:
 
 
 def credentials_of(request: web.BaseRequest) -> tuple[bytes, bytes] | None:
-    """User and password, if there are any."""
+    """Return the user name and password from the Authorization header, or None if it is absent."""
     header = _only(request, "Authorization")
     if header is None:
         return None
@@ -74,7 +75,7 @@ def credentials_of(request: web.BaseRequest) -> tuple[bytes, bytes] | None:
 
 
 def idempotency_key_of(request: web.BaseRequest) -> bytes | None:
-    """As it is: the quotes that some clients put around it are a part of it."""
+    """Return the idempotency key verbatim. Quotes that some clients put around it count as part of the key."""
     given = _only(request, IDEMPOTENCY_KEY)
     if given is not None and not re.fullmatch(IDEMPOTENCY_KEY_PATTERN, given):
         raise ProblemError(
@@ -84,12 +85,12 @@ def idempotency_key_of(request: web.BaseRequest) -> bytes | None:
 
 
 async def body_of(request: web.BaseRequest, shape: type | None, limit: int) -> Any:
-    """As ``shape``. The media type is not looked at: curl and PowerShell call everything a form unless they are told."""
+    """Read and decode the body as ``shape``. The media type is ignored: curl and PowerShell default to a form type."""
     data = await _read(request, limit) if request.body_exists else b""
     if shape is bytes:
         return data
     if shape is None:
-        if data.strip() not in {b"", b"{}"}:  # a DELETE whose path stands there must not delete the whole document
+        if data.strip() not in {b"", b"{}"}:  # a DELETE with its JSON path in the body must not delete the whole document
             raise ProblemError("INVALID", f"{request.method} takes no body here; parameters belong in the URL")
         return None
     text = _decoded(data, (request.charset or "utf-8").lower())
@@ -98,7 +99,7 @@ async def body_of(request: web.BaseRequest, shape: type | None, limit: int) -> A
     except msgspec.ValidationError as error:
         raise ProblemError("INVALID", f"body: {error}") from None
     except msgspec.DecodeError as error:
-        hint = "if a shell has taken its quotes, send it from a file; in PowerShell, use ConvertTo-Json"
+        hint = "if a shell has stripped its quotes, send it from a file; in PowerShell, use ConvertTo-Json"
         raise ProblemError("INVALID", f"body: {error}; {hint}") from None
     except RecursionError:
         raise ProblemError("INVALID", "body: JSON is nested too deeply") from None
@@ -110,7 +111,7 @@ async def _read(request: web.BaseRequest, limit: int) -> bytes:
     _check_size(request.content_length or 0, limit)
     if request.version >= HttpVersion11 and request.headers.get("Expect", "").lower() == "100-continue":
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        request.writer.output_size = 0  # the answer itself has not begun
+        request.writer.output_size = 0  # the real response has not started yet
     data = bytearray()
     try:
         async with asyncio.timeout(BODY_WITHIN_S):
@@ -118,7 +119,7 @@ async def _read(request: web.BaseRequest, limit: int) -> bytes:
                 data += chunk
                 _check_size(len(data), limit)
     except TimeoutError:
-        raise ProblemError("SLOW", f"the body did not come within {BODY_WITHIN_S:g} s") from None
+        raise ProblemError("SLOW", f"the body did not arrive within {BODY_WITHIN_S:g} s") from None
     except (web.RequestPayloadError, HttpProcessingError, ConnectionError) as error:
         raise ProblemError("INVALID", f"the body cannot be read: {error}") from None
     return bytes(data)
@@ -130,10 +131,10 @@ def _check_size(size: int, limit: int) -> None:
 
 
 def _decoded(data: bytes, charset: str) -> str:
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # a file that Windows PowerShell wrote
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # a file written by Windows PowerShell
         charset = "utf-16"
     if charset not in _CHARSETS:
-        raise ProblemError("ENCODING", f"the charset {charset!r} is not known here; send UTF-8")
+        raise ProblemError("ENCODING", f"the charset {charset!r} is not supported; send UTF-8")
     try:
         return data.decode(charset).removeprefix("\ufeff")
     except UnicodeError:

@@ -1,10 +1,10 @@
-"""The routes: each turns a request into commands, and their reply into an answer. No I/O.
+"""The API routes. Each translates a request into commands, and their reply into a response, without I/O.
 
-A function's signature is its declaration: the types of ``query`` and ``body`` check the request, and with that of the answer
-they make the OpenAPI description. ``bytes`` stands for a body as it is.
+A function's signature declares the route: the types of ``query`` and ``body`` validate the request and, with the return
+type, generate the OpenAPI document. ``bytes`` means a raw body.
 
-The commands of a plan are one transaction, and a transaction goes on after an error. So they are chosen such that nothing
-has changed if one fails: an error can then say ``definite``.
+The commands of a plan run as one transaction, which continues after an error. They are therefore chosen so that nothing
+has changed if one of them fails, and the error can be reported as ``definite``.
 """
 
 from __future__ import annotations
@@ -29,48 +29,48 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 KEY: Final = "{key}"
-"""At the end of a path: all the rest of it, slashes too."""
+"""The placeholder at the end of a path. It matches the rest of the path, including slashes."""
 _STAGE: Final = Context(Keyspace(), version=VERSION)
-"""Empty, and nobody's."""
+"""An empty scratch keyspace for validating commands."""
 _CONDITIONS: Final = {None: [], "absent": [b"NX"], "present": [b"XX"]}
 
 
 @dataclass(frozen=True, slots=True)
 class Plan(Generic[T]):
-    """What is to be done for one request."""
+    """The commands to run for one request, and how to build the response."""
 
     commands: list[Argv]
     answer: Callable[[Any], T]
-    """Of the last command's reply."""
+    """Builds the response from the reply to the last command."""
     agreed: str = ""
-    """What in it an eventual database cannot do, and might do a part of."""
+    """Names the feature that needs a linearizable database, if any. An eventual database might run it only partly."""
     failure: str = "ERR"
-    """The code in place of ERR, where that can only come of what the key holds."""
+    """The code that replaces ERR, for plans where only the key's current value can cause that error."""
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One method of one path."""
+    """The handler and types for one HTTP method on one path."""
 
     plan: Callable[..., Plan[Any]]
     takes: frozenset[str]
-    """Which of key, query and body."""
+    """The parameters that the handler takes, out of key, query and body."""
     query: type[Where]
     body: type | None
     answer: type
 
     @property
     def writes(self) -> bool:
-        """Whether it may change something, whatever its method is."""
+        """Whether the route can modify data, regardless of its HTTP method."""
         return not issubclass(self.query, Reading)
 
 
 ROUTES: Final[dict[str, dict[str, Route]]] = {}
-"""By path and method."""
+"""All routes, by path and then by method."""
 
 
 def route(method: str, path: str, query: type[Where] = Where) -> Callable[[F], F]:
-    """Declare one; ``query`` is for a function that does not look at its parameters itself."""
+    """Declare a route. ``query`` gives the parameter type for a handler that has no ``query`` argument."""
 
     def declare(plan: F) -> F:
         types = get_type_hints(plan)
@@ -92,7 +92,7 @@ def get_value(key: bytes) -> Plan[shapes.Value]:
 
 @route("POST", "/kv/{key}")
 def set_value(key: bytes, body: shapes.NewValue) -> Plan[Done]:
-    """Store a string, in place of whatever the key holds."""
+    """Store a string, replacing any existing value."""
     command = [b"SET", key, bytes_of(body.value), *_expiry(body.ttl), *_CONDITIONS[body.only_if]]
     return Plan([command], _done_unless(f"the key is not {body.only_if}"))
 
@@ -105,13 +105,13 @@ def delete_key(key: bytes) -> Plan[Deleted]:
 
 @route("GET", "/raw/{key}", Reading)
 def get_bytes(key: bytes) -> Plan[bytes]:
-    """Read a string as it is."""
+    """Read a string as raw bytes."""
     return Plan([[b"GET", key]], _found)
 
 
 @route("POST", "/raw/{key}")
 def set_bytes(key: bytes, query: shapes.Expiring, body: bytes) -> Plan[Done]:
-    """Store the body as it is."""
+    """Store the raw request body as a string."""
     return Plan([[b"SET", key, body, *_expiry(query.ttl)]], _done)
 
 
@@ -125,19 +125,19 @@ def get_document(key: bytes, query: shapes.ReadingPath) -> Plan[shapes.Document]
 
 @route("POST", "/json/{key}")
 def set_document(key: bytes, query: shapes.WritingPath, body: shapes.NewDocument) -> Plan[Done]:
-    """Store a document, in place of whatever the key holds; or set what a path matches in one."""
+    """Store a document, replacing any existing value, or set the parts that a path matches."""
     command = [b"JSON.SET", key, query.path.encode(), bytes(body.value)]
     if query.path != "$":
         if body.ttl is not None:
-            raise ProblemError("INVALID", "a part of a document has no ttl; POST /ttl/{key} sets that of the whole")
-        return Plan([command], _done_unless("the path leads nowhere in this document"))
+            raise ProblemError("INVALID", "a part of a document has no ttl; POST /ttl/{key} sets the ttl of the whole document")
+        return Plan([command], _done_unless("the path matches nothing in this document"))
     _rehearse(command[-1])
     expire = [] if body.ttl is None else [[b"PEXPIRE", key, _milliseconds(body.ttl)]]
     return Plan([[b"DEL", key], command, *expire], _done, agreed="a document")
 
 
 def _rehearse(document: bytes) -> None:
-    """Find out that JSON.SET refuses it while the old value is still there."""
+    """Dry-run JSON.SET, so that an invalid document is rejected before the old value is deleted."""
     try:
         for argv in ([b"JSON.SET", b"", b"$", document], [b"DEL", b""]):
             lookup(argv).function(_STAGE, argv)
@@ -149,7 +149,7 @@ def _rehearse(document: bytes) -> None:
 def merge_document(key: bytes, query: shapes.WritingPath, body: shapes.Patch) -> Plan[Done]:
     """Merge a patch into a document, or into what a path matches."""
     command = [b"JSON.MERGE", key, query.path.encode(), bytes(body.value)]
-    return Plan([command], _done_unless("the path leads nowhere in this document"))
+    return Plan([command], _done_unless("the path matches nothing in this document"))
 
 
 @route("DELETE", "/json/{key}")
@@ -174,7 +174,7 @@ def get_counter(key: bytes) -> Plan[shapes.Number]:
 
 @route("POST", "/counters/{key}")
 def increment(key: bytes, body: shapes.Increment) -> Plan[shapes.Number]:
-    """Add to a counter, which begins at 0."""
+    """Increment a counter. A new counter starts at 0."""
     add = [b"INCRBY", key, b"%d" % body.by]
     if body.ttl is None:
         return Plan([add], shapes.Number, failure="CONFLICT")
@@ -185,7 +185,7 @@ def increment(key: bytes, body: shapes.Increment) -> Plan[shapes.Number]:
 # ---------------------------------------------------------------- lists
 @route("GET", "/lists/{key}")
 def get_list(key: bytes, query: shapes.Range) -> Plan[shapes.Values]:
-    """Read a list, or a range of it. One that is not there is empty."""
+    """Read a list, or a range of it. A missing list is empty."""
     return Plan([[b"LRANGE", key, b"%d" % query.start, b"%d" % query.stop]], _values)
 
 
@@ -197,45 +197,45 @@ def push(key: bytes, body: shapes.Push) -> Plan[shapes.Length]:
 
 @route("POST", "/pop/{key}")
 def pop(key: bytes, body: shapes.Pop) -> Plan[shapes.Values]:
-    """Take elements from a list."""
+    """Remove and return elements from a list."""
     return Plan([[b"LPOP" if body.side == "left" else b"RPOP", key, b"%d" % body.count]], _values)
 
 
 # ---------------------------------------------------------------- expiry
 @route("GET", "/ttl/{key}", Reading)
 def get_ttl(key: bytes) -> Plan[shapes.Ttl]:
-    """Tell how long a key has to live."""
+    """Read a key's remaining time to live."""
     return Plan([[b"PTTL", key]], lambda ms: shapes.Ttl(None if _found(ms, missing=-2) < 0 else ms / 1000))
 
 
 @route("POST", "/ttl/{key}")
 def set_ttl(key: bytes, body: shapes.NewTtl) -> Plan[Done]:
-    """Let a key of any type expire."""
+    """Set the time to live of a key of any type."""
     return Plan([[b"PEXPIRE", key, _milliseconds(body.ttl)]], lambda reply: _done(_found(reply, missing=0)))
 
 
 @route("DELETE", "/ttl/{key}")
 def delete_ttl(key: bytes) -> Plan[Deleted]:
-    """Let a key live for ever."""
+    """Remove a key's time to live."""
     return Plan([[b"PERSIST", key]], Deleted)
 
 
 # ---------------------------------------------------------------- many keys
 @route("POST", "/batch/get", Reading)
 def get_values(body: shapes.Keys) -> Plan[shapes.Values]:
-    """Read many strings, all at the same moment."""
+    """Read several strings atomically."""
     return Plan([[b"MGET", *map(bytes_of, body.keys)]], _values)
 
 
 @route("POST", "/batch/set")
 def set_values(body: shapes.Items) -> Plan[Done]:
-    """Store many strings: all, or none."""
+    """Store several strings atomically."""
     return Plan([[b"SET", bytes_of(one.key), bytes_of(one.value), *_expiry(one.ttl)] for one in body.items], _done)
 
 
 @route("POST", "/batch/delete")
 def delete_keys(body: shapes.Keys) -> Plan[Deleted]:
-    """Delete many keys of any type: all, or none."""
+    """Delete several keys of any type atomically."""
     return Plan([[b"DEL", *map(bytes_of, body.keys)]], Deleted)
 
 
@@ -252,7 +252,7 @@ def list_keys(query: shapes.Scan) -> Plan[shapes.Page]:
     )
 
 
-# ---------------------------------------------------------------- words and replies
+# ---------------------------------------------------------------- arguments and replies
 def _milliseconds(seconds: float) -> bytes:
     return b"%d" % math.ceil(seconds * 1000)
 

@@ -1,6 +1,7 @@
-"""The commands of one request, over its line: database and consistency first, then the plan, at most once if it has a name.
+"""Runs one request's commands: selects the database and consistency level, then executes the plan.
 
-Only what a request needs is sent, so that a user who may do nothing but GET can read.
+A plan with an idempotency key runs at most once. Only the commands that a request needs are sent, so a user who may run
+nothing but GET can still read.
 """
 
 from __future__ import annotations
@@ -20,20 +21,23 @@ from raftkv.server.api.shapes import INDEX, REPLAYED, Reading, Where
 from raftkv.server.commands.replication import acknowledged_index
 
 INDEX_WITHIN_S: Final = 2.0
-"""A write that is done is answered without its index, if a follower cannot learn that so soon."""
+"""How long a follower waits to learn a completed write's log index before it responds without the index."""
 _MULTI: Final = [b"MULTI"]
 
 
 async def log_in(line: Line, credentials: tuple[bytes, bytes] | None) -> None:
-    """Raises ProblemError for a stranger."""
+    """Authenticate the request. Raises ProblemError if authentication fails."""
     if credentials is not None:
         await line.ask([b"AUTH", *credentials])
     elif not line.client.authenticated:
-        await line.ask([b"PING"])  # to be refused, and counted, where everybody is
+        await line.ask([b"PING"])  # rejected and counted by the normal access check
 
 
 async def run(line: Line, plan: Plan[Any], where: Where, name: bytes | None, headers: dict[str, str]) -> Any:
-    """The plan's answer; ``name`` is its idempotency key. Raises ProblemError. Either way ``headers`` are added to."""
+    """Run a plan and return its response. ``name`` is the idempotency key. Raises ProblemError.
+
+    Response headers are added to ``headers`` on both success and failure.
+    """
     if where.db != "0":
         await _select(line, where.db)
     if line.client.eventual and plan.agreed:
@@ -82,7 +86,7 @@ async def _write(line: Line, commands: list[Argv], headers: dict[str, str]) -> A
     reply = await _together(line, commands, writes=True)
     if before.role == "leader" and node.replicator.status().term == before.term:
         headers[INDEX] = str(line.index)
-    else:  # the leader's answer may be here before its entry
+    else:  # the leader's reply may arrive before the entry is applied here
         with contextlib.suppress(RaftKVError, TimeoutError):
             async with asyncio.timeout(INDEX_WITHIN_S):
                 await acknowledged_index(node)
@@ -97,7 +101,7 @@ async def _write_once(line: Line, commands: list[Argv], name: bytes, headers: di
     try:
         receipt = await _transact(line, commands, end, writes=True)
     except ProblemError as error:
-        # Want of space is no answer to the repetition of what was done: ask for the receipt alone.
+        # A retry of a completed write must not fail for lack of space, so look up the cached result alone.
         receipt = await _transact(line, [], end, writes=False) if error.status == 507 else None
         if receipt is None:
             raise
@@ -111,19 +115,22 @@ async def _write_once(line: Line, commands: list[Argv], name: bytes, headers: di
 
 
 async def _together(line: Line, commands: list[Argv], *, writes: bool) -> Any:
-    # MOVED names a port that speaks no HTTP. A transaction is forwarded whatever the setting says.
+    # MOVED would name a port that does not speak HTTP. A transaction is always forwarded, regardless of the setting.
     if len(commands) == 1 and line.node.settings.redirect != "moved":
         return await line.ask(commands[0], writes=writes)
     return _last(await _transact(line, commands, [b"EXEC"], writes=writes))
 
 
 async def _transact(line: Line, commands: list[Argv], end: Argv, *, writes: bool) -> Any:
-    await line.ask(_MULTI)  # alone: were it refused, what follows would run one by one
+    await line.ask(_MULTI)  # sent alone: if it were rejected, the next commands would run individually
     return await line.ask(*commands, end, writes=writes)
 
 
 def _last(replies: list[Any]) -> Any:
-    """Of a transaction. Plans see to it that none is done in part; if one is all the same, its error must not deny it."""
+    """Return a transaction's last reply, or raise its first error.
+
+    Plans are designed never to apply partially. If one does anyway, the error is not marked definite.
+    """
     for reply in replies:
         if isinstance(reply, RaftKVError):
             untouched = all(not one or isinstance(one, RaftKVError) for one in replies)

@@ -1,7 +1,7 @@
-"""A request's way: may this page ask, which route, who is it, what does it say; then its commands, and the answer.
+"""Handles an API request: checks the origin, routes, authenticates, parses, runs the commands and responds.
 
-The body is read only when the user is known. aiohttp's low-level server is used, because its application would route by
-a path that it has tidied up, ask strangers for their bodies, and answer some errors by itself.
+The body is read only after authentication. This uses aiohttp's low-level server, because its ``Application`` would
+route on a normalized path, request bodies from unauthenticated clients and produce some error responses itself.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ _PUBLIC: Final = frozenset({"/", "/health", _DESCRIPTION})
 
 
 class Api(web.Server):
-    """What answers at ``api_listen``."""
+    """The HTTP server for ``api_listen``."""
 
     def __init__(self, settings: Settings) -> None:
         super().__init__(self._handle, handler_cancellation=True)
         self._first_settings = settings
         self.node: Host | None = None
-        """None while it recovers, and when it stops."""
+        """The running node, or None during recovery and shutdown."""
 
     def __call__(self) -> web.RequestHandler:
         return _Protocol(
@@ -53,11 +53,11 @@ class Api(web.Server):
             response = await self._answer(request, headers)
         except ProblemError as error:
             response = error.response()
-        except Exception as error:  # noqa: BLE001 -- ends this request only
+        except Exception as error:  # noqa: BLE001 -- fails only this request
             internal_errors.report("http", error, method=request.method)
             response = ProblemError("INTERNAL", "internal error; see the server log", definite=False).response()
         response.headers.update(headers)
-        if not request.content.is_eof():  # who waits for 100 Continue would have the next request taken for this body
+        if not request.content.is_eof():  # if the client awaits 100 Continue, its next request would be read as this body
             response.force_close()
         return response
 
@@ -65,7 +65,7 @@ class Api(web.Server):
         path, key, query = reading.target_of(request)
         methods: Collection[str] = ("GET",) if path in _PUBLIC else ROUTES.get(path, ())
         if not methods:
-            raise ProblemError("NOROUTE", f"there are {', '.join(ROUTES)}; {_DESCRIPTION} describes them")
+            raise ProblemError("NOROUTE", f"the routes are {', '.join(ROUTES)}; {_DESCRIPTION} describes them")
         method = "GET" if request.method == "HEAD" else request.method
         if method not in methods:
             allowed = ", ".join(methods)
@@ -92,7 +92,7 @@ class Api(web.Server):
 
     def _serving(self) -> Host:
         if self.node is None:
-            raise ProblemError("LOADING", "this node is starting or stopping; ask another one, or try again")
+            raise ProblemError("LOADING", "this node is starting or stopping; use another node, or try again")
         return self.node
 
     def _health(self) -> dict[str, str]:
@@ -113,8 +113,10 @@ class _Protocol(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """For what aiohttp cannot parse: no exception leaves the handler."""
-        cause = (message or type(exc).__name__).partition(":")[0]  # what follows is the line, perhaps with a password
+        """Respond to a request that aiohttp cannot parse. No other errors arrive here, because the handler catches
+        them.
+        """
+        cause = (message or type(exc).__name__).partition(":")[0]  # the rest quotes the line, which may contain a password
         response = ProblemError(
             "INVALID", f"no HTTP request: {cause}; keys and parameters in a URL are percent-encoded"
         ).response()
@@ -123,7 +125,7 @@ class _Protocol(web.RequestHandler):
         return response
 
     def log_exception(self, *args: object, **kw: object) -> None:
-        """A broken body of a request that was refused: strangers must not be able to fill the log."""
+        """Ignore malformed bodies of rejected requests, so that unauthenticated clients cannot flood the log."""
 
 
 def _response(answer: object) -> web.Response:

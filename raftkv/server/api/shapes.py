@@ -1,4 +1,4 @@
-"""What requests and answers look like. These types check what comes, and are the schemas of the OpenAPI description."""
+"""The request and response types. They validate input and serve as the schemas of the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ REPLAYED: Final = "Idempotent-Replayed"
 INDEX: Final = "Raft-Index"
 
 BATCH_MAX: Final = 10_000
-"""Keys or elements of one request: they are one step, in which the node does nothing else."""
+"""The maximum keys or elements per request. A request runs as one step that blocks all other work on the node."""
 TTL_S_MAX: Final = 100 * 365 * 24 * 3600
 
 
 class Strict(Struct, forbid_unknown_fields=True):
-    """Something that a client sends. A misspelt ``ttl`` must not make a key that lives for ever."""
+    """Base class for client input. It rejects unknown fields, so a misspelled ``ttl`` cannot create a permanent key."""
 
 
 class Binary(Strict):
@@ -34,17 +34,17 @@ Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=TTL_S_MAX, description="Seco
 Int64: TypeAlias = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 Count: TypeAlias = Annotated[int, Meta(ge=1, le=BATCH_MAX)]
 _WHOLE: Final = Meta(multiple_of=1)
-"""To JSON Schema 5.0 is an integer, and PowerShell writes a double so."""
+"""Accepts whole floats. JSON Schema treats 5.0 as an integer, and PowerShell writes doubles that way."""
 JsonPath: TypeAlias = Annotated[str, Meta(pattern=r"^\$", description="A JSONPath.", examples=["$.name"])]
 
 
 def bytes_of(text: Text) -> bytes:
-    """What is stored for it."""
+    """Return the bytes to store for a JSON string or base64 value."""
     return text.encode() if isinstance(text, str) else text.base64
 
 
 def text_of(stored: bytes) -> Text:
-    """How it is shown."""
+    """Return stored bytes as a string, or as base64 if they are not UTF-8."""
     try:
         return stored.decode()
     except UnicodeDecodeError:
@@ -53,13 +53,13 @@ def text_of(stored: bytes) -> Text:
 
 # ---------------------------------------------------------------- parameters
 class Where(Strict):
-    """Of every route."""
+    """Query parameters common to all routes."""
 
     db: Annotated[str, Meta(description="Number or name of the database.")] = "0"
 
 
 class Reading(Where):
-    """Of every route that only reads."""
+    """Query parameters common to read-only routes."""
 
     consistency: Annotated[str, Meta(
         pattern="^(linearizable|local|bounded-(0|[1-9][0-9]{0,8})|at-least-(0|[1-9][0-9]{0,17}))$",
@@ -68,58 +68,58 @@ class Reading(Where):
 
 
 class Expiring(Where):
-    """Where the body has no place for it."""
+    """Query parameters for a route whose raw body cannot carry a ``ttl``."""
 
     ttl: Seconds | None = None
 
 
 class Range(Reading):
-    """Both ends are included; -1 is the last element."""
+    """An inclusive range of list indexes. -1 is the last element."""
 
     start: Int64 = 0
     stop: Int64 = -1
 
 
 class Scan(Reading):
-    """As SCAN has them."""
+    """Query parameters for listing keys, with the same meaning as in SCAN."""
 
     match: Annotated[str, Meta(description="A glob pattern.")] = "*"
-    cursor: Annotated[str, Meta(pattern="^[0-9]{1,19}$", description="Of the page before.")] = "0"
+    cursor: Annotated[str, Meta(pattern="^[0-9]{1,19}$", description="The cursor returned with the previous page.")] = "0"
     count: Count = 100
 
 
 class ReadingPath(Reading):
-    """Of a document."""
+    """Query parameters for reading a document."""
 
     path: JsonPath | None = None
 
 
 class WritingPath(Where):
-    """Of a document."""
+    """Query parameters for modifying a document."""
 
     path: JsonPath = "$"
 
 
 # ---------------------------------------------------------------- bodies
 class Mortal(Strict, kw_only=True):
-    """Something that may expire."""
+    """Base class for request bodies with an optional time to live."""
 
     ttl: Seconds | None = None
-    ttl_seconds: Annotated[Seconds | None, Meta(description="Volt's name for ttl, which wins over it.")] = None
+    ttl_seconds: Annotated[Seconds | None, Meta(description="Volt's alias for ttl. ttl takes precedence.")] = None
 
     def __post_init__(self) -> None:
         self.ttl = self.ttl or self.ttl_seconds
 
 
 class NewValue(Mortal):
-    """A string."""
+    """A string to store."""
 
     value: Text
     only_if: Literal["absent", "present"] | None = None
 
 
 class NewDocument(Mortal):
-    """Any JSON."""
+    """A JSON value to store."""
 
     value: Raw
 
@@ -131,59 +131,59 @@ class Patch(Strict):
 
 
 class Increment(Mortal):
-    """The time to live counts only where the counter is new."""
+    """An amount to add. The time to live applies only if the counter is new."""
 
     by: Int64 | Annotated[float, _WHOLE, Meta(gt=-(2**53), lt=2**53)] = 1
 
 
 class NewTtl(Strict):
-    """From now on."""
+    """A time to live, counted from now."""
 
     ttl: Seconds
 
 
 class Push(Strict):
-    """Elements, which are added one after the other."""
+    """Elements to push, in order."""
 
     values: Texts
     side: Literal["left", "right"] = "right"
 
 
 class Pop(Strict):
-    """How many elements at most, and from which end."""
+    """The maximum number of elements to pop, and the end to pop them from."""
 
     count: Count | Annotated[float, _WHOLE, Meta(ge=1, le=BATCH_MAX)] = 1
     side: Literal["left", "right"] = "left"
 
 
 class Keys(Strict):
-    """Many keys."""
+    """A list of keys."""
 
     keys: Texts
 
 
 class Item(Mortal):
-    """A key and its string."""
+    """A key and the string to store in it."""
 
     key: Text
     value: Text
 
 
 class Items(Strict):
-    """Many strings."""
+    """A list of strings to store."""
 
     items: Annotated[list[Item], Meta(min_length=1, max_length=BATCH_MAX)]
 
 
-# ---------------------------------------------------------------- answers
+# ---------------------------------------------------------------- responses
 class Done(Struct, kw_only=True):
-    """It was done."""
+    """The operation succeeded."""
 
     success: bool = True
 
 
 class Deleted(Done):
-    """How many there were."""
+    """The number of items deleted."""
 
     deleted: int
 
@@ -195,37 +195,37 @@ class Value(Struct):
 
 
 class Values(Struct):
-    """Strings; null for a key that holds none."""
+    """A list of strings, with null for each key that holds no string."""
 
     values: list[Text | None]
 
 
 class Document(Struct):
-    """The document; with a path, an array of all that it matches."""
+    """The document or, if a path was given, an array of all matches."""
 
     value: Raw
 
 
 class Number(Struct):
-    """What a counter stands at."""
+    """The value of a counter."""
 
     value: int
 
 
 class Length(Struct):
-    """Of the list, afterwards."""
+    """The length of the list after the push."""
 
     length: int
 
 
 class Ttl(Struct):
-    """Seconds that are left; null for a key that does not expire."""
+    """The remaining seconds, or null for a key that does not expire."""
 
     ttl: float | None
 
 
 class Page(Struct):
-    """Some keys, or none. The cursor of the last page is null."""
+    """A page of keys, possibly empty. The cursor is null on the last page."""
 
     keys: list[Text]
     cursor: str | None

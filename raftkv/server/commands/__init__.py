@@ -1,6 +1,6 @@
-"""Commands that run on the node that got them: connection, introspection, configuration, cluster, Raft.
+"""Commands that run on the node that receives them: connection, introspection, configuration, cluster and Raft.
 
-Importing this package declares them in :data:`raftkv.commands.registry.TABLE`.
+Importing this package registers them in :data:`raftkv.commands.registry.TABLE`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""RAFT.ABORT and RAFT.QUARANTINE: the operator's part in recovering from a failed apply."""
+"""RAFT.ABORT and RAFT.QUARANTINE: operator commands for recovering from a log entry that fails to apply."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SINCE = "raftkv 0.1.0"
     since=_SINCE,
     scope="server",
     syntax="index",
-    summary="Skip the command at which log entry index fails, without waiting for voters that are down. Send it to the "
+    summary="Skip the failing command in the log entry at index, without waiting for voters that are down. Send it to the "
     "leader, with the failed_index of RAFT.STATUS.",
 )
 async def raft_abort(context: ServerContext, argv: Argv) -> Reply:
@@ -46,7 +46,7 @@ async def raft_abort(context: ServerContext, argv: Argv) -> Reply:
     group="raft",
     since=_SINCE,
     scope="server",
-    summary="The commands that are refused because one like them was aborted: name, which calls, and until when.",
+    summary="List the commands quarantined after an abort: name, which calls are rejected, and until when.",
     complexity="O(N) with N the number of recent aborts",
 )
 def quarantine_list(context: ServerContext, _argv: Argv) -> Reply:
@@ -64,13 +64,13 @@ def quarantine_list(context: ServerContext, _argv: Argv) -> Reply:
     group="raft",
     since=_SINCE,
     scope="server",
-    summary="Accept all commands again, on every member; answers how many refusals that ended.",
+    summary="Lift all command quarantines on every member, and return how many were lifted.",
 )
 async def quarantine_clear(context: ServerContext, _argv: Argv) -> Reply:
     node = context.node
     await completed(node.replicator.read_barrier)
     if not node.machine.quarantine.strikes:
-        return 0  # members of an older release have never aborted anything, and would halt on the entry
+        return 0  # members running an older release never abort anything, and would halt on this entry
 
     def start(done: Callable[[object, RaftKVError | None], None]) -> None:
         node.forwarder.submit(GroupTicket(clearing(), [], 2, done))

@@ -1,4 +1,4 @@
-"""ACL and RAFT.AUDIT: the users of the cluster, and what they did at this node.
+"""ACL and RAFT.AUDIT: manage the cluster's users and read this node's audit log.
 
 Formats: https://redis.io/docs/latest/commands/acl-getuser/, acl-list, acl-cat, acl-log, acl-dryrun (7.0).
 """
@@ -26,7 +26,7 @@ _ADMIN = "admin noscript loading stale"
 
 
 @command("ACL WHOAMI", arity=2, flags=_OPEN, group="server", since="6.0.0", scope="server",
-         summary="The user of this connection.")  # fmt: skip
+         summary="Return the user of this connection.")  # fmt: skip
 def acl_whoami(context: ServerContext, _argv: Argv) -> Reply:
     return context.client.user.encode()
 
@@ -40,7 +40,7 @@ def _by_category() -> dict[str, list[Command]]:
 
 
 @command("ACL CAT", arity=-2, flags=_OPEN, group="server", since="6.0.0", scope="server", syntax="[category]",
-         summary="The categories of commands, or the commands of one.", complexity="O(N) with N the number of commands")  # fmt: skip
+         summary="List the ACL categories, or the commands in a category.", complexity="O(N) with N the number of commands")  # fmt: skip
 def acl_cat(_context: ServerContext, argv: Argv) -> Reply:
     found = _by_category()
     if len(argv) == 2:
@@ -52,7 +52,7 @@ def acl_cat(_context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("ACL GENPASS", arity=-2, flags=_OPEN, group="server", since="6.0.0", scope="server", syntax="[bits]",
-         summary="A password that cannot be guessed, of 256 bits or as many as asked for.")  # fmt: skip
+         summary="Generate a random password of the given number of bits (default 256).")  # fmt: skip
 def acl_genpass(_context: ServerContext, argv: Argv) -> Reply:
     _at_most_one(argv)
     bits = parse_int(argv[2]) if len(argv) > 2 else 256
@@ -68,7 +68,7 @@ def _at_most_one(argv: Argv) -> None:
         raise CommandError(f"unknown subcommand or wrong number of arguments for '{shown(argv[1])}'. Try ACL HELP.")
 
 
-# ---------------------------------------------------------------- who there is
+# ---------------------------------------------------------------- listing users
 def _all(context: ServerContext) -> dict[str, User]:
     guard = context.node.guard
     return {name: guard.shown(name) for name in sorted(guard.users)}
@@ -79,19 +79,19 @@ def _name(word: bytes) -> str:
 
 
 @command("ACL LIST", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         summary="The users as rules; requirepass is left out.", complexity="O(N) with N the number of users")  # fmt: skip
+         summary="List the users as ACL rules. requirepass is not included.", complexity="O(N) with N the number of users")  # fmt: skip
 def acl_list(context: ServerContext, _argv: Argv) -> Reply:
     return [line_of(name, user) for name, user in _all(context).items()]
 
 
 @command("ACL USERS", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         summary="The names of the users.", complexity="O(N) with N the number of users")  # fmt: skip
+         summary="List the user names.", complexity="O(N) with N the number of users")  # fmt: skip
 def acl_users(context: ServerContext, _argv: Argv) -> Reply:
     return [name.encode() for name in _all(context)]
 
 
 @command("ACL GETUSER", arity=3, flags=_ADMIN, group="server", since="6.0.0", scope="server", syntax="username",
-         summary="What a user may do.")  # fmt: skip
+         summary="Return a user's flags, password hashes and permissions.")  # fmt: skip
 def acl_getuser(context: ServerContext, argv: Argv) -> Reply:
     guard, name = context.node.guard, _name(argv[2])
     if name not in guard.users:
@@ -102,7 +102,7 @@ def acl_getuser(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("ACL DRYRUN", arity=-4, flags=_ADMIN, group="server", since="7.0.0", scope="server",
-         syntax="username command [arg [arg ...]]", summary="Whether a user may run a command, without running it.")  # fmt: skip
+         syntax="username command [arg [arg ...]]", summary="Check whether a user may run a command, without running it.")  # fmt: skip
 def acl_dryrun(context: ServerContext, argv: Argv) -> Reply:
     user, words = context.node.guard.users.get(_name(argv[2])), argv[3:]
     if user is None:
@@ -128,7 +128,7 @@ async def _change(context: ServerContext, edit: Edit) -> None:
 
 
 @command("ACL SETUSER", arity=-3, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         syntax="username [rule [rule ...]]", summary="Make or change a user, on all nodes.")  # fmt: skip
+         syntax="username [rule [rule ...]]", summary="Create or modify a user on all nodes.")  # fmt: skip
 async def acl_setuser(context: ServerContext, argv: Argv) -> Reply:
     name = name_of(argv[2])
     new = DEFAULT if name == DEFAULT_NAME else User()
@@ -137,7 +137,7 @@ async def acl_setuser(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("ACL DELUSER", arity=-3, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         syntax="username [username ...]", summary="Remove users and end their connections, on all nodes; how many there were.")  # fmt: skip
+         syntax="username [username ...]", summary="Delete users on all nodes and close their connections. Returns the number deleted.")  # fmt: skip
 async def acl_deluser(context: ServerContext, argv: Argv) -> Reply:
     names, removed = set(map(_name, argv[2:])), 0
     if DEFAULT_NAME in names:
@@ -155,17 +155,17 @@ async def acl_deluser(context: ServerContext, argv: Argv) -> Reply:
 def _file(context: ServerContext) -> Path:
     file = context.node.settings.aclfile
     if file is None:
-        raise CommandError("this node has no aclfile. It needs none to keep users: they are in the log and in backups")
+        raise CommandError("this node has no aclfile. It does not need one: users are stored in the log and in backups")
     return file
 
 
 @command("ACL LOAD", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         summary="Replace the users of all nodes by those in this node's aclfile.", complexity="O(N) with N the number of users")  # fmt: skip
+         summary="Replace the users on all nodes with those in this node's aclfile.", complexity="O(N) with N the number of users")  # fmt: skip
 async def acl_load(context: ServerContext, _argv: Argv) -> Reply:
     file = _file(context)
 
     def loaded(users: Mapping[str, User]) -> dict[str, User]:
-        # Redis resets a default user that the file leaves out, and so opens the server to all.
+        # Keep the default user if the file omits it. Redis resets it instead, which opens the server to everyone.
         return {name: user for name, user in users.items() if name == DEFAULT_NAME} | read_acl_file(file, users)
 
     await _change(context, loaded)
@@ -173,15 +173,15 @@ async def acl_load(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("ACL SAVE", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         summary="Write the users into this node's aclfile.", complexity="O(N) with N the number of users")  # fmt: skip
+         summary="Write the users to this node's aclfile.", complexity="O(N) with N the number of users")  # fmt: skip
 async def acl_save(context: ServerContext, _argv: Argv) -> Reply:
     await context.node.registrar.writing(write_acl_file, _file(context), _all(context))
     return OK
 
 
-# ---------------------------------------------------------------- what happened
+# ---------------------------------------------------------------- ACL LOG and audit log
 @command("ACL LOG", arity=-2, flags=_ADMIN, group="server", since="6.0.0", scope="server", syntax="[count | RESET]",
-         summary="What this node has refused lately, newest first.", complexity="O(N) with N the number of entries")  # fmt: skip
+         summary="List this node's recent ACL denials, newest first.", complexity="O(N) with N the number of entries")  # fmt: skip
 def acl_log(context: ServerContext, argv: Argv) -> Reply:
     _at_most_one(argv)
     recent, now = context.node.guard.trail.recent, context.node.clock.monotonic()
@@ -199,8 +199,8 @@ def acl_log(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("RAFT.AUDIT", arity=-2, flags=_ADMIN, group="raft", since="raftkv 0.1.0", scope="server",
-         syntax="<CHANGES | REFUSALS> [count]", complexity="O(N) with N the size of the trail",
-         summary="The end of this node's audit trail, oldest first: who changed users, members and settings, or who was refused.")  # fmt: skip
+         syntax="<CHANGES | REFUSALS> [count]", complexity="O(N) with N the size of the audit log",
+         summary="Return this node's latest audit records, oldest first: changes to users, members and settings, or denials.")  # fmt: skip
 async def audit(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 3 or argv[1].upper() not in {b"CHANGES", b"REFUSALS"}:
         raise syntax_error()
@@ -208,7 +208,7 @@ async def audit(context: ServerContext, argv: Argv) -> Reply:
     try:
         found = await context.node.guard.trail.read("changes" if argv[1].upper() == b"CHANGES" else "refusals", count)
     except OSError as error:
-        raise CommandError(f"the audit trail cannot be read: {error}") from None
+        raise CommandError(f"the audit log cannot be read: {error}") from None
     return [flat_text(one) for one in found]
 
 

@@ -1,4 +1,4 @@
-"""RAFT.ALARM: what is wrong with a member and stops all of them from growing (:mod:`raftkv.machine.alarms`)."""
+"""RAFT.ALARM: list and clear member alarms, which block data growth cluster-wide (:mod:`raftkv.machine.alarms`)."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _SINCE = "raftkv 0.1.0"
 
 
 def alarm_texts(node: Node) -> list[str]:
-    """``n2 NOSPACE: reason`` of each that stands, as this node knows it."""
+    """Return each active alarm known to this node, formatted as ``n2 NOSPACE: reason``."""
     return [f"{one.node} {one.kind}: {one.reason}" for one in node.machine.alarms.standing]
 
 
 @command("RAFT.ALARM LIST", arity=2, flags="loading stale", group="raft", since=_SINCE, scope="server",
-         summary="The alarms that stand, as this node knows them: the member, what is wrong, and since when.",
+         summary="List the active alarms known to this node: member, kind, reason and start time.",
          complexity="O(N) with N the number of alarms")  # fmt: skip
 def alarm_list(context: ServerContext, _argv: Argv) -> Reply:
     return [
@@ -36,11 +36,11 @@ def alarm_list(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("RAFT.ALARM CLEAR", arity=4, flags="admin noscript", group="raft", since=_SINCE, scope="server", syntax="member kind",
-         summary="Clear an alarm on every member; answers how many that were. A member that is still full raises it again.")  # fmt: skip
+         summary="Clear an alarm on every member, and return the number cleared. A member whose disk is still full raises it again.")  # fmt: skip
 async def alarm_clear(context: ServerContext, argv: Argv) -> Reply:
     node, kind = (word.decode("utf-8", "backslashreplace") for word in argv[2:4])
     if kind.upper() not in KINDS:
-        raise CommandError(f"no kind of alarm is called '{kind[:32]}'; there is: {', '.join(KINDS)}")
+        raise CommandError(f"unknown alarm kind '{kind[:32]}'; valid kinds: {', '.join(KINDS)}")
     if len(node.encode()) > NODE_BYTES_MAX:
         raise CommandError(f"a member's id has at most {NODE_BYTES_MAX} bytes")
 

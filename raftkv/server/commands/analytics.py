@@ -1,4 +1,4 @@
-"""ANALYZE, HOTKEYS, SUGGEST-TTL, ANOMALIES: kvlite's questions, answered from what all members have observed."""
+"""ANALYZE, HOTKEYS, SUGGEST-TTL and ANOMALIES: kvlite's analytics commands, aggregated over all members."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ _HOTKEYS_DEFAULT: Final = 10
 
 
 async def _ask(context: ServerContext, question: Question) -> tuple[dict[str, Report], dict[bytes, Reply]]:
-    """The reports by member, and the fields with which every answer ends."""
+    """Query all members. Return their reports, and the coverage fields that end every reply."""
     answers = sorted((await context.node.survey.ask(question)).items())
     reports = {node: report for node, report in answers if report is not None}
     if not reports:
-        raise CommandError("no node that answered observes its clients: CONFIG SET analytics yes, on each of them")
+        raise CommandError("analytics are off on every node that replied: run CONFIG SET analytics yes on each node")
     weight = max(one.weight for one in reports.values())
     return reports, {
         b"observed": b"every command" if weight == 1 else b"a sample, at times only 1 command in %d" % weight,
@@ -56,7 +56,7 @@ def _window_s(reports: dict[str, Report]) -> int:
 
 
 @command("ANALYZE", arity=2, flags=_FLAGS, keys=(1, 1, 1), group="server", since=_SINCE, scope="server", syntax="key",
-         summary="How often and when a key was read and written, on all nodes.", complexity=_COMPLEXITY)  # fmt: skip
+         summary="Report how often and when a key was read and written, across all nodes.", complexity=_COMPLEXITY)  # fmt: skip
 async def analyze(context: ServerContext, argv: Argv) -> Reply:
     usage, coverage = await _usage(context, argv[1])
     return {
@@ -70,7 +70,7 @@ async def analyze(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("SUGGEST-TTL", arity=2, flags=_FLAGS, keys=(1, 1, 1), group="server", since=_SINCE, scope="server", syntax="key",
-         summary="A time to live that suits how a key is used, and why. It changes nothing.", complexity=_COMPLEXITY)  # fmt: skip
+         summary="Suggest a TTL for a key from its access pattern, with the reason. Does not modify the key.", complexity=_COMPLEXITY)  # fmt: skip
 async def suggest(context: ServerContext, argv: Argv) -> Reply:
     usage, coverage = await _usage(context, argv[1])
     ttl_s, confidence, reason = suggest_ttl(usage)
@@ -78,7 +78,7 @@ async def suggest(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("HOTKEYS", arity=-1, flags=_FLAGS, group="server", since=_SINCE, scope="server", syntax="[count]",
-         summary="The keys of this database that were used most in the last five minutes, on all nodes.",
+         summary="List this database's most accessed keys in the last five minutes, across all nodes.",
          complexity=_COMPLEXITY)  # fmt: skip
 async def hotkeys(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 2:
@@ -93,7 +93,7 @@ async def hotkeys(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("ANOMALIES", arity=1, flags=_FLAGS, group="server", since=_SINCE, scope="server",
-         summary="Bursts on keys, spikes and drops of this database's traffic in the last minute, node by node.",
+         summary="List key bursts, traffic spikes and traffic drops in this database during the last minute, per node.",
          complexity=_COMPLEXITY)  # fmt: skip
 async def anomalies(context: ServerContext, _argv: Argv) -> Reply:
     reports, coverage = await _ask(context, Question("anomalies", context.client.db))

@@ -1,6 +1,6 @@
-"""RAFT.BACKUP: the state of this node as a file, in pieces. ``raftkv backup`` makes a backup of it.
+"""RAFT.BACKUP: stream this node's state in chunks. ``raftkv backup`` uses it to create a backup.
 
-What is handed out is a snapshot, byte for byte, with the checksums that it was written with.
+The data is a snapshot file, byte for byte, including its original checksums.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from raftkv.versions import V4
 
 _SINCE = "raftkv 0.1.0"
 _ATTEMPTS: Final = 3
-"""One snapshot may be under way that began too early, and one may fail to begin."""
+"""Allows for one snapshot in progress that started too early, and one that fails to start."""
 
 declare_help("RAFT.BACKUP", "raft", _SINCE)
 
 
 @command("RAFT.BACKUP BEGIN", arity=-2, flags="admin noscript no_multi", group="raft", since=_SINCE, scope="server",
          syntax="[STALE] [EVENTUAL]",
-         summary="Hold a snapshot of this node for reading; it covers all that was acknowledged before, or is the newest there is "
-         "with STALE (which needs no leader). Answers its id, what it covers and its size. With EVENTUAL, a new snapshot of "
-         "eventual databases follows it.",
+         summary="Open a snapshot of this node for reading. It covers every write acknowledged so far; STALE uses the latest existing "
+         "snapshot and needs no leader. Returns the id, log position and size. EVENTUAL appends a new snapshot of the "
+         "eventual databases.",
          complexity="O(N) with N the number of keys; O(1) with STALE alone")  # fmt: skip
 async def backup_begin(context: ServerContext, argv: Argv) -> Reply:
     options = {word.upper() for word in argv[2:]}
@@ -61,9 +61,9 @@ async def backup_begin(context: ServerContext, argv: Argv) -> Reply:
 
 
 async def _eventual_part(node: Node) -> tuple[OpenSnapshot | None, dict[bytes, Reply]]:
-    """A snapshot of eventual databases and the reply's fields about it.
+    """Write a snapshot of the eventual databases, and return it with the reply fields that describe it.
 
-    There is none below cluster version 4, where a backup must stay readable by the former release.
+    None is written below cluster version 4, where backups must stay readable by the previous release.
     """
     if node.eventual is None or not node.eventual.store.views or node.machine.cluster_version < V4:
         return None, {}
@@ -85,18 +85,18 @@ async def _eventual_part(node: Node) -> tuple[OpenSnapshot | None, dict[bytes, R
 async def _open_snapshot(node: Node, *, stale: bool) -> OpenSnapshot:
     try:
         found = node.replicator.open_snapshot()
-        if found is None and not stale:  # what covers it was removed by hand
+        if found is None and not stale:  # the snapshot file was deleted by hand
             await completed(node.replicator.take_snapshot)
             found = node.replicator.open_snapshot()
     except OSError as error:
-        raise CommandError(f"the snapshot cannot be opened: {error.strerror or error}; ask another node") from error
+        raise CommandError(f"the snapshot cannot be opened: {error.strerror or error}; try another node") from error
     if found is None:
-        raise CommandError("this node has no snapshot yet; ask without STALE, or write one with RAFT.SNAPSHOT")
+        raise CommandError("this node has no snapshot yet; retry without STALE, or write one with RAFT.SNAPSHOT")
     return found
 
 
 async def _snapshot_of_now(node: Node) -> None:
-    """Have a snapshot that covers every write acknowledged before, anywhere in the cluster."""
+    """Ensure that a snapshot covers every write acknowledged so far, anywhere in the cluster."""
     await completed(node.replicator.read_barrier)
     wanted = node.replicator.status().applied_index
     for _ in range(_ATTEMPTS):
@@ -105,13 +105,13 @@ async def _snapshot_of_now(node: Node) -> None:
         await completed(node.replicator.take_snapshot)
     if node.replicator.status().snapshot_index < wanted:
         raise NoLeaderError(
-            f"no snapshot of entry {wanted} came about; see the node's log, or ask another one", code="ERR"
+            f"no snapshot of entry {wanted} could be written; see the node's log, or try another node", code="ERR"
         )
 
 
 @command("RAFT.BACKUP READ", arity=5, flags="admin noscript no_multi", group="raft", since=_SINCE, scope="server",
          syntax="id offset length",
-         summary="Bytes of the snapshot; fewer than length at its end, and never more than the piece that BEGIN answered.",
+         summary="Read bytes of the snapshot. Returns fewer than length at the end, and at most the piece size that BEGIN returned.",
          complexity="O(N) with N the length")  # fmt: skip
 async def backup_read(context: ServerContext, argv: Argv) -> Reply:
     number, offset, length = (parse_int(one, low=0) for one in argv[2:])
@@ -119,7 +119,7 @@ async def backup_read(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("RAFT.BACKUP END", arity=3, flags="admin noscript no_multi", group="raft", since=_SINCE, scope="server", syntax="id",
-         summary="Let the snapshot go. One that nobody read for a minute goes by itself.")  # fmt: skip
+         summary="Release the snapshot. A snapshot that is not read for a minute is released automatically.")  # fmt: skip
 def backup_end(context: ServerContext, argv: Argv) -> Reply:
     context.node.backups.end(parse_int(argv[2], low=0))
     return OK

@@ -1,7 +1,7 @@
-"""CLIENT: who is connected, and what a connection may change about itself or do to others.
+"""CLIENT: inspect, configure and close client connections.
 
-Source: https://redis.io/docs/latest/commands/client/ (7.0; SETINFO and NO-TOUCH are 7.2, because clients send
-them at connect). All connections are of type ``normal``: nodes speak to each other on a port of their own.
+Source: https://redis.io/docs/latest/commands/client/ (7.0, plus SETINFO and NO-TOUCH from 7.2, which clients send on
+connect). All connections have type ``normal``, because peers use a separate port.
 """
 
 from __future__ import annotations
@@ -31,36 +31,36 @@ _TYPES: Final[dict[bytes, ClientType]] = {
 }
 
 
-# ---------------------------------------------------------------- about the caller
+# ---------------------------------------------------------------- the calling connection
 @command("CLIENT ID", arity=2, flags=_OWN, group="connection", since="5.0.0", scope="server",
-         summary="The number of this connection.")  # fmt: skip
+         summary="Return the id of this connection.")  # fmt: skip
 def client_id(context: ServerContext, _argv: Argv) -> Reply:
     return context.client.id
 
 
 @command("CLIENT INFO", arity=2, flags=_OWN, group="connection", since="6.2.0", scope="server",
-         summary="The line of CLIENT LIST about this connection.")  # fmt: skip
+         summary="Return the CLIENT LIST line for this connection.")  # fmt: skip
 def client_info(context: ServerContext, _argv: Argv) -> Reply:
     line = describe_client(context.client, context.node.clock.monotonic())
-    # go-redis refuses a field that it does not know; who never used READ, nor an eventual database, has none.
+    # go-redis rejects unknown fields, so they are omitted unless the client used READ or an eventual database.
     return text(line.removesuffix(f" read={LINEARIZABLE}") + "\n")
 
 
 @command("CLIENT SETNAME", arity=3, flags=_OWN, group="connection", since="2.6.9", scope="server",
-         syntax="connection-name", summary="Name this connection.")  # fmt: skip
+         syntax="connection-name", summary="Set the name of this connection.")  # fmt: skip
 def client_setname(context: ServerContext, argv: Argv) -> Reply:
     context.client.name = printable(argv[2], "Client names")
     return OK
 
 
 @command("CLIENT GETNAME", arity=2, flags=_OWN, group="connection", since="2.6.9", scope="server",
-         summary="The name of this connection, nil if it has none.")  # fmt: skip
+         summary="Return the name of this connection, or nil if it has none.")  # fmt: skip
 def client_getname(context: ServerContext, _argv: Argv) -> Reply:
     return context.client.name.encode() or None
 
 
 @command("CLIENT SETINFO", arity=4, flags=_OWN, group="connection", since="7.2.0", scope="server",
-         syntax="<LIB-NAME libname | LIB-VER libver>", summary="Say which library this connection uses.")  # fmt: skip
+         syntax="<LIB-NAME libname | LIB-VER libver>", summary="Set the client library name or version of this connection.")  # fmt: skip
 def client_setinfo(context: ServerContext, argv: Argv) -> Reply:
     attribute = argv[2].upper()
     if attribute == b"LIB-NAME":
@@ -73,7 +73,7 @@ def client_setinfo(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("CLIENT REPLY", arity=3, flags=_OWN, group="connection", since="3.2.0", scope="server", syntax="<ON | OFF | SKIP>",
-         summary="Send replies to this connection, or none, or skip the next one.")  # fmt: skip
+         summary="Turn replies on or off for this connection, or skip the next reply.")  # fmt: skip
 def client_reply(context: ServerContext, argv: Argv) -> Reply:
     client, mode = context.client, argv[2].upper()
     if mode == b"ON":
@@ -82,7 +82,7 @@ def client_reply(context: ServerContext, argv: Argv) -> Reply:
     elif mode == b"OFF":
         client.reply_on = False
     elif mode == b"SKIP":
-        # This answer and the next one are swallowed; after OFF there is nothing to skip.
+        # Suppress this reply and the next one. After OFF there is nothing to skip.
         client.reply_skip = 2 if client.reply_on else 0
     else:
         raise CommandError("syntax error")
@@ -90,20 +90,20 @@ def client_reply(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("CLIENT NO-EVICT", arity=3, flags=_ADMIN, group="connection", since="7.0.0", scope="server", syntax="<ON | OFF>",
-         summary="Exempt this connection from eviction; accepted, as raftkv evicts none.")  # fmt: skip
+         summary="Exempt this connection from client eviction. Has no effect, because raftkv never evicts clients.")  # fmt: skip
 def client_no_evict(context: ServerContext, argv: Argv) -> Reply:
     context.client.no_evict = on_off(argv[2])
     return OK
 
 
 @command("CLIENT NO-TOUCH", arity=3, flags=_OWN, group="connection", since="7.2.0", scope="server", syntax="<ON | OFF>",
-         summary="Do not count reads as use of a key; accepted, and without effect.")  # fmt: skip
+         summary="Do not count reads as key accesses. Accepted, but has no effect.")  # fmt: skip
 def client_no_touch(_context: ServerContext, argv: Argv) -> Reply:
     on_off(argv[2])
     return OK
 
 
-# ---------------------------------------------------------------- about others
+# ---------------------------------------------------------------- other connections
 def _client_type(raw: bytes) -> ClientType:
     found = _TYPES.get(raw.upper())
     if found is None:
@@ -113,7 +113,7 @@ def _client_type(raw: bytes) -> ClientType:
 
 @command("CLIENT LIST", arity=-2, flags=_ADMIN, group="connection", since="2.4.0", scope="server",
          syntax="[TYPE <NORMAL | MASTER | REPLICA | PUBSUB>] [ID client-id [client-id ...]]",
-         summary="One line for each connection to this node.", complexity="O(N) with N the number of connections")  # fmt: skip
+         summary="List the connections to this node, one per line.", complexity="O(N) with N the number of connections")  # fmt: skip
 def client_list(context: ServerContext, argv: Argv) -> Reply:
     registry = context.node.clients
     if len(argv) == 2:
@@ -133,7 +133,7 @@ Test: TypeAlias = Callable[[Client], bool]
 
 
 def _kill_test(context: ServerContext, option: bytes, value: bytes) -> Test:
-    """Whether a connection is meant by ``option value`` of CLIENT KILL."""
+    """Return a predicate for the connections that a CLIENT KILL filter (``option value``) selects."""
     if option == b"ID":
         wanted = parse_int(value, "client-id should be greater than 0", low=1)
         return lambda client: client.id == wanted
@@ -154,7 +154,7 @@ def _kill_test(context: ServerContext, option: bytes, value: bytes) -> Test:
 
 def _kill(context: ServerContext, victim: Client) -> None:
     if victim is context.client:
-        victim.closing = True  # its own answer still has to be sent
+        victim.closing = True  # its own reply must still be sent
     else:
         victim.close()
 
@@ -163,7 +163,7 @@ def _kill(context: ServerContext, victim: Client) -> None:
          syntax="<ip:port | [ID client-id] [TYPE type] [USER username] [ADDR ip:port] [LADDR ip:port] [SKIPME <YES | NO>]>",
          summary="Close connections to this node.", complexity="O(N) with N the number of connections")  # fmt: skip
 def client_kill(context: ServerContext, argv: Argv) -> Reply:
-    if len(argv) == 3:  # the form of before 2.8.12, which answers OK
+    if len(argv) == 3:  # the pre-2.8.12 form, which replies OK
         victims = [client for client in context.node.clients if client.address.encode() == argv[2]]
         if not victims:
             raise CommandError("No such client")
@@ -190,7 +190,7 @@ def client_kill(context: ServerContext, argv: Argv) -> Reply:
 
 @command("CLIENT UNBLOCK", arity=-3, flags=_ADMIN, group="connection", since="5.0.0", scope="server",
          syntax="client-id [TIMEOUT | ERROR]", complexity="O(log N) with N the number of connections",
-         summary="Answer a client of this node that waits for an element, as if its time was over or with an error; 1 if it did.")  # fmt: skip
+         summary="Unblock a blocked client of this node, as if it had timed out or with an error. Returns 1 if it was blocked.")  # fmt: skip
 def client_unblock(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     how = argv[3].upper() if len(argv) == 4 else b"TIMEOUT"
     if len(argv) > 4 or how not in {b"TIMEOUT", b"ERROR"}:
@@ -202,7 +202,7 @@ def client_unblock(context: ServerContext, argv: Argv) -> Reply | Awaitable[Repl
 
 
 @command("CLIENT PAUSE", arity=-3, flags=_ADMIN, group="connection", since="3.0.0", scope="server",
-         syntax="timeout [WRITE | ALL]", summary="Hold back the commands of clients, for a time in milliseconds.")  # fmt: skip
+         syntax="timeout [WRITE | ALL]", summary="Suspend client commands for the given number of milliseconds.")  # fmt: skip
 def client_pause(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 4:
         raise CommandError("syntax error")
@@ -218,7 +218,7 @@ def client_pause(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("CLIENT UNPAUSE", arity=2, flags=_ADMIN, group="connection", since="6.2.0", scope="server",
-         summary="End CLIENT PAUSE now.")  # fmt: skip
+         summary="Resume the clients suspended by CLIENT PAUSE.")  # fmt: skip
 def client_unpause(context: ServerContext, _argv: Argv) -> Reply:
     context.node.pause_clients(0.0, writes_only=False)
     return OK

@@ -1,4 +1,4 @@
-"""CLUSTER, READONLY, READWRITE, ASKING: what cluster clients ask (topology.py says what they are told and why).
+"""CLUSTER, READONLY, READWRITE and ASKING, for Redis Cluster clients. ``topology.py`` explains the reported topology.
 
 Formats: https://redis.io/docs/latest/commands/cluster-nodes/, cluster-slots, cluster-shards, cluster-info (7.0).
 """
@@ -16,13 +16,15 @@ from raftkv.store.slots import SLOTS, key_slot
 
 
 def _topology(context: ServerContext) -> list[Member]:
-    """The members, for a client that is about to follow the map: from now on it understands MOVED."""
+    """Return the members, and mark the client as cluster-aware: a client that fetches the slot map
+    understands MOVED.
+    """
     context.client.redirect = context.node.settings.redirect == "moved"
     return members(context.node)
 
 
 @command("CLUSTER INFO", arity=2, flags="stale", group="cluster", since="3.0.0", scope="server",
-         summary="State of the cluster: ok while this node knows a leader.")  # fmt: skip
+         summary="Return the cluster state, which is ok while this node knows a leader.")  # fmt: skip
 def cluster_info(context: ServerContext, _argv: Argv) -> Reply:
     status = context.node.replicator.status()
     found = members(context.node)
@@ -61,7 +63,7 @@ def _nodes_line(member: Member, context: ServerContext, term: int, master: str) 
 
 
 @command("CLUSTER NODES", arity=2, flags="stale", group="cluster", since="3.0.0", scope="server",
-         summary="One line for each member: id, address, role, slots.", complexity="O(N) with N the number of members")  # fmt: skip
+         summary="List the members, one per line: id, address, role and slots.", complexity="O(N) with N the number of members")  # fmt: skip
 def cluster_nodes(context: ServerContext, _argv: Argv) -> Reply:
     context.client.manages = True
     found = _topology(context)
@@ -75,7 +77,7 @@ def _replicas_of(owner: Member, found: list[Member]) -> list[Member]:
 
 
 @command("CLUSTER SLOTS", arity=2, flags="stale", group="cluster", since="3.0.0", scope="server",
-         summary="The slot ranges, each with the members that serve it, its master first.",
+         summary="List the slot ranges, each with the members that serve it, master first.",
          complexity="O(N) with N the number of members")  # fmt: skip
 def cluster_slots(context: ServerContext, _argv: Argv) -> Reply:
     found = _topology(context)
@@ -100,12 +102,12 @@ def _shard_node(member: Member) -> Reply:
         b"replication-offset": member.offset,
         b"health": (b"online" if member.voter else b"loading")
         if member.reachable
-        else b"fail",  # the documentation says "failed", the program this,
+        else b"fail",  # the Redis docs say "failed", but the server replies "fail"
     }
 
 
 @command("CLUSTER SHARDS", arity=2, flags="stale", group="cluster", since="7.0.0", scope="server",
-         summary="The shards, each with its slot ranges and members.", complexity="O(N) with N the number of members")  # fmt: skip
+         summary="List the shards, each with its slot ranges and members.", complexity="O(N) with N the number of members")  # fmt: skip
 def cluster_shards(context: ServerContext, _argv: Argv) -> Reply:
     found = _topology(context)
     masters = [member for member in found if member.master]
@@ -120,7 +122,7 @@ def cluster_shards(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("CLUSTER MYID", arity=2, flags="stale", group="cluster", since="3.0.0", scope="server",
-         summary="The 40 hex digits that name this node in CLUSTER NODES.")  # fmt: skip
+         summary="Return this node's 40-digit hex id, as shown in CLUSTER NODES.")  # fmt: skip
 def cluster_myid(context: ServerContext, _argv: Argv) -> Reply:
     return cluster_name(context.node.replicator.status().node_id).encode()
 
@@ -141,26 +143,26 @@ def _replicas(context: ServerContext, argv: Argv) -> Reply:
 for _name, _since in (("REPLICAS", "5.0.0"), ("SLAVES", "3.0.0")):
     command(
         f"CLUSTER {_name}", arity=3, flags="admin stale", group="cluster", since=_since, scope="server", syntax="node-id",
-        summary="The lines of CLUSTER NODES about the replicas of a master.",
+        summary="Return the CLUSTER NODES lines for the replicas of a master.",
         complexity="O(N) with N the number of members",
     )(_replicas)  # fmt: skip
 
 
 @command("CLUSTER LINKS", arity=2, flags="stale", group="cluster", since="7.0.0", scope="server",
-         summary="Links of the Redis Cluster bus: none, RAFT.NODES shows the links between members.")  # fmt: skip
+         summary="List the Redis Cluster bus links. Always empty; RAFT.NODES shows the links between members.")  # fmt: skip
 def cluster_links(_context: ServerContext, _argv: Argv) -> Reply:
     return []
 
 
 # ---------------------------------------------------------------- keys and slots
 @command("CLUSTER KEYSLOT", arity=3, flags="stale", group="cluster", since="3.0.0", scope="server", syntax="key",
-         summary="The hash slot of a key.", complexity="O(N) with N the length of the key")  # fmt: skip
+         summary="Return the hash slot of a key.", complexity="O(N) with N the length of the key")  # fmt: skip
 def cluster_keyslot(_context: ServerContext, argv: Argv) -> Reply:
     return key_slot(argv[2])
 
 
 @command("CLUSTER COUNTKEYSINSLOT", arity=3, flags="readonly stale", group="cluster", since="3.0.0", syntax="slot",
-         summary="How many keys a hash slot holds in the selected database.",
+         summary="Count the keys in a hash slot of the selected database.",
          complexity="O(N) with N the number of keys in the slot")  # fmt: skip
 def cluster_countkeysinslot(context: Context, argv: Argv) -> Reply:
     slot = parse_int(argv[2])
@@ -170,7 +172,7 @@ def cluster_countkeysinslot(context: Context, argv: Argv) -> Reply:
 
 
 @command("CLUSTER GETKEYSINSLOT", arity=4, flags="readonly stale", group="cluster", since="3.0.0", syntax="slot count",
-         summary="At most count keys of a hash slot in the selected database.",
+         summary="List up to count keys in a hash slot of the selected database.",
          complexity="O(N) with N the number of keys in the slot")  # fmt: skip
 def cluster_getkeysinslot(context: Context, argv: Argv) -> Reply:
     slot, count = parse_int(argv[2]), parse_int(argv[3])
@@ -179,9 +181,9 @@ def cluster_getkeysinslot(context: Context, argv: Argv) -> Reply:
     return context.db.keys_in_slot(slot)[:count]
 
 
-# ---------------------------------------------------------------- state of the connection
+# ---------------------------------------------------------------- connection state
 @command("READONLY", arity=1, flags="loading stale fast", group="cluster", since="3.0.0", scope="server",
-         summary="Let replicas serve reads of this connection; here every member's reads are linearizable anyway.")  # fmt: skip
+         summary="Let replicas serve this connection's reads. In raftkv, reads are linearizable on every member regardless.")  # fmt: skip
 def readonly(context: ServerContext, _argv: Argv) -> Reply:
     context.client.readonly = True
     return OK
@@ -195,7 +197,7 @@ def readwrite(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("ASKING", arity=1, flags="fast", group="cluster", since="3.0.0", scope="server",
-         summary="Announce a command that was redirected with ASK; accepted, no slot ever migrates here.")  # fmt: skip
+         summary="Announce a command that was redirected with ASK. Has no effect, because slots never migrate.")  # fmt: skip
 def asking(context: ServerContext, _argv: Argv) -> Reply:
     context.client.asking = True
     return OK

@@ -1,4 +1,4 @@
-"""What several families of server commands share: HELP, name checks, timeouts."""
+"""Helpers shared by the server commands: HELP, name validation and timeouts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _PRINTABLE: Final = range(ord("!"), ord("~") + 1)
 
 
 def declare_help(parent: str, group: str, since: str) -> None:
-    """Declare ``<parent> HELP``, which answers the sub-commands that the table has: it cannot go stale."""
+    """Declare ``<parent> HELP``. Its reply is generated from the command table, so it cannot go stale."""
 
     def show_help(_context: object, _argv: Argv) -> Reply:
         lines = [f"{parent} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"]
@@ -27,20 +27,20 @@ def declare_help(parent: str, group: str, since: str) -> None:
 
     command(
         f"{parent} HELP", arity=2, flags="loading stale", group=group, since=since, scope="server",
-        summary=f"What the sub-commands of {parent} are.", complexity="O(N) with N the number of sub-commands",
+        summary=f"List the sub-commands of {parent}.", complexity="O(N) with N the number of sub-commands",
     )(show_help)  # fmt: skip
 
 
 def unknown_subcommand(argv: Argv) -> CommandError:
-    """Redis' error for a container command whose second word it does not know."""
+    """Return Redis' error for an unknown sub-command of a container command."""
     word = argv[1].decode("utf-8", "replace")[:128]
     return CommandError(f"unknown subcommand '{word}'. Try {argv[0].decode('utf-8', 'replace').upper()} HELP.")
 
 
 def printable(raw: bytes, what: str) -> str:
-    """``raw`` as a name without spaces or control characters.
+    """Decode a name that must not contain spaces or control characters.
 
-    Raises CommandError with Redis' text (``what`` is its subject: "Client names", "lib-name").
+    Raises CommandError with Redis' message, in which ``what`` is the subject ("Client names", "lib-name").
     """
     if any(byte not in _PRINTABLE for byte in raw):
         raise CommandError(f"{what} cannot contain spaces, newlines or special characters.")
@@ -48,7 +48,7 @@ def printable(raw: bytes, what: str) -> str:
 
 
 def on_off(raw: bytes) -> bool:
-    """``ON`` or ``OFF`` in any case; raises a syntax error for anything else."""
+    """Parse a case-insensitive ``ON`` or ``OFF``. Anything else raises a syntax error."""
     word = raw.upper()
     if word not in {b"ON", b"OFF"}:
         raise CommandError("syntax error")
@@ -56,24 +56,24 @@ def on_off(raw: bytes) -> bool:
 
 
 def text(lines: str) -> Verbatim:
-    """Text for people, as INFO and CLIENT LIST answer it."""
+    """Return human-readable text as a verbatim string, as INFO and CLIENT LIST do."""
     return Verbatim(lines.encode("utf-8", "surrogateescape"))
 
 
 def host_port(address: str) -> tuple[str, int]:
-    """``("::1", 7379)`` of ``[::1]:7379``; ``("", 0)`` of an empty or unknown address."""
+    """Split ``[::1]:7379`` into ``("::1", 7379)``. Return ``("", 0)`` for an empty or unknown address."""
     host, _, port = address.rpartition(":")
     return (host.strip("[]"), int(port)) if port.isdigit() else ("", 0)
 
 
 def flat_text(pairs: dict[str, Any]) -> Reply:
-    """A map whose keys and values are all bulk strings, as SENTINEL answers."""
+    """Return a map whose keys and values are all bulk strings, as in SENTINEL replies."""
     return {name.encode(): str(value).encode() for name, value in pairs.items()}
 
 
-# ---------------------------------------------------------------- waiting
+# ---------------------------------------------------------------- blocking
 def read_timeout_ms(word: bytes) -> int:
-    """0: for as long as it takes."""
+    """Parse a timeout in milliseconds, where 0 means no timeout."""
     timeout_ms = parse_int(word, "timeout is not an integer or out of range")
     if timeout_ms < 0:
         raise CommandError("timeout is negative")
@@ -81,7 +81,7 @@ def read_timeout_ms(word: bytes) -> int:
 
 
 def blocked(context: ServerContext, work: Awaitable[Reply]) -> Awaitable[Reply]:
-    """``work``; from now on until it is done the client counts as blocked, and its end ends the wait."""
+    """Mark the client as blocked until ``work`` completes. If the client disconnects, the wait is cancelled."""
     client = context.client
     client.blocked = True
 

@@ -1,8 +1,8 @@
-"""CONFIG: the settings of this node, in the names and forms that Redis' tools ask for.
+"""CONFIG: read and change this node's settings, using the names and formats that Redis tools expect.
 
-Names, checks and texts are those of :mod:`raftkv.config`. A change holds for this node until it stops: the file
-and the environment it was started with stay as they are. Secrets are never shown, set or not. The settings of
-memory are the exception (:mod:`raftkv.server.commands.memory_settings`).
+Names, validation and messages come from :mod:`raftkv.config`. A change applies only to this node and lasts until it
+stops; the settings file and environment are not modified. Memory settings are the exception
+(:mod:`raftkv.server.commands.memory_settings`). Secrets are never shown, not even whether they are set.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _FLAGS = "admin noscript loading stale"
 
 
 @command("CONFIG GET", arity=-3, flags=_FLAGS, group="server", since="2.0.0", scope="server",
-         syntax="parameter [parameter ...]", summary="Settings whose names match one of the patterns; secrets are empty.",
+         syntax="parameter [parameter ...]", summary="Return the settings whose names match any of the patterns. Secrets are shown as empty.",
          complexity="O(N) with N the number of settings times that of patterns")  # fmt: skip
 def config_get(context: ServerContext, argv: Argv) -> Reply:
     matches = [compile_glob(pattern.lower()) for pattern in argv[2:]]
@@ -35,9 +35,9 @@ def config_get(context: ServerContext, argv: Argv) -> Reply:
 
 
 def _is_what_is_fixed(settings: Settings, name: str, value: str) -> bool:
-    """Whether a tool sets what is fixed here (appendonly yes, save "") to what it is: no change, and no error.
+    """Return whether this sets an immutable setting to its current value (``appendonly yes``), which is a no-op.
 
-    Raises CommandError when it is one of Redis' names for what is fixed, and the value another one.
+    Raises CommandError if a Redis setting that is fixed in raftkv is set to a different value.
     """
     shown = view(settings).get(name.lower())
     known = SETTINGS.get(name.lower().replace("-", "_"))
@@ -49,7 +49,7 @@ def _is_what_is_fixed(settings: Settings, name: str, value: str) -> bool:
 
 
 @command("CONFIG SET", arity=-4, flags=_FLAGS, group="server", since="2.0.0", scope="server",
-         syntax="parameter value [parameter value ...]", summary="Change settings of this node until it stops; those of memory change on all nodes, and stay.",
+         syntax="parameter value [parameter value ...]", summary="Change this node's settings until it stops. Memory settings change on all nodes and persist.",
          complexity="O(N) with N the number of settings given")  # fmt: skip
 def config_set(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     if len(argv) % 2:
@@ -70,14 +70,14 @@ def config_set(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
 
 
 async def _set_for_all(context: ServerContext, shared: dict[str, str], own: list[tuple[str, str]]) -> Reply:
-    """First what may fail."""
+    """Apply the cluster-wide settings first, because that step can fail, and then the local ones."""
     await share(context.node, shared)
     context.node.change_settings(change_all(context.node.settings, own))
     return OK
 
 
 @command("CONFIG RESETSTAT", arity=2, flags=_FLAGS, group="server", since="2.0.0", scope="server",
-         summary="Set the counters that INFO shows back to zero.")  # fmt: skip
+         summary="Reset the counters that INFO shows.")  # fmt: skip
 def config_resetstat(context: ServerContext, _argv: Argv) -> Reply:
     context.node.reset_statistics()
     context.node.clients.reset_counters()
@@ -85,7 +85,7 @@ def config_resetstat(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("CONFIG REWRITE", arity=2, flags=_FLAGS, group="server", since="2.8.0", scope="server",
-         summary="Refused: a node does not write the file that it was configured with.")  # fmt: skip
+         summary="Not supported: a node never writes its configuration file.")  # fmt: skip
 def config_rewrite(_context: ServerContext, _argv: Argv) -> Reply:
     raise CommandError("CONFIG REWRITE is not supported: change the file or the environment that this node starts with")
 

@@ -1,4 +1,4 @@
-"""PING, ECHO, HELLO, AUTH, SELECT, READ, RESET, QUIT: the state of one connection.
+"""PING, ECHO, HELLO, AUTH, SELECT, READ, RESET and QUIT: commands that act on a single connection.
 
 Source: https://redis.io/docs/latest/commands/?group=connection (7.0).
 """
@@ -22,7 +22,7 @@ from raftkv.server.context import ServerContext
 from raftkv.store.keyspace import DATABASES
 
 REDIS_VERSION: Final = "7.0.0"
-"""The Redis whose behaviour is implemented. Clients choose features by it; ``raftkv_version`` is our own."""
+"""The Redis version that raftkv emulates. Clients use it to detect features. ``raftkv_version`` is raftkv's own."""
 
 _NO_AUTH = "noscript loading stale fast no_auth allow_busy"
 _INT32_MAX: Final = 2**31 - 1
@@ -37,7 +37,7 @@ _HELLO_NOAUTH = (
 
 
 @command("PING", arity=-1, flags="fast", group="connection", since="1.0.0", scope="server", syntax="[message]",
-         summary="Answer PONG, or the message.")  # fmt: skip
+         summary="Return PONG, or the message.")  # fmt: skip
 def ping(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 2:
         raise CommandError("wrong number of arguments for 'ping' command")
@@ -47,7 +47,7 @@ def ping(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("ECHO", arity=2, flags="loading stale fast", group="connection", since="1.0.0", scope="server",
-         syntax="message", summary="Answer the message.")  # fmt: skip
+         syntax="message", summary="Return the message.")  # fmt: skip
 def echo(_context: ServerContext, argv: Argv) -> Reply:
     return argv[1]
 
@@ -60,7 +60,7 @@ def quit_(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("SELECT", arity=2, flags="loading stale fast", group="connection", since="1.0.0", scope="server",
-         syntax="index|name", summary="Change the database that this connection works on.")  # fmt: skip
+         syntax="index|name", summary="Select the database for this connection.")  # fmt: skip
 def select(context: ServerContext, argv: Argv) -> Reply:
     index = parse_int(context.numbered(argv[1]))
     if not -_INT32_MAX - 1 <= index <= _INT32_MAX:
@@ -72,7 +72,7 @@ def select(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("RESET", arity=1, flags=_NO_AUTH, group="connection", since="6.2.0", scope="server",
-         summary="Bring the connection back to the state that it had when it was opened.")  # fmt: skip
+         summary="Reset the connection to its initial state.")  # fmt: skip
 def reset(context: ServerContext, _argv: Argv) -> Reply:
     client = context.client
     leave_transaction(client)
@@ -99,7 +99,7 @@ def reset(context: ServerContext, _argv: Argv) -> Reply:
 
 @command("READ", arity=-1, flags="noscript loading stale fast", group="connection", since="raftkv 0.1.0", scope="server",
          syntax="[LINEARIZABLE | LOCAL | BOUNDED milliseconds | AT LEAST token]",
-         summary="Choose how fresh the reads of this connection have to be, or tell what is chosen.")  # fmt: skip
+         summary="Set this connection's read consistency level, or return the current level.")  # fmt: skip
 def read(context: ServerContext, argv: Argv) -> Reply:
     client = context.client
     if len(argv) == 1:
@@ -109,7 +109,7 @@ def read(context: ServerContext, argv: Argv) -> Reply:
 
 
 def leave_transaction(client: Client) -> None:
-    """Forget the queue of MULTI and all watches (DISCARD, RESET, and EXEC once it is done)."""
+    """Discard the MULTI queue and all watched keys. Used by DISCARD, RESET and a completed EXEC."""
     client.transaction = None
     client.transaction_failed = False
     client.watches.clear()
@@ -117,7 +117,7 @@ def leave_transaction(client: Client) -> None:
 
 # ---------------------------------------------------------------- passwords
 def _logged_in(context: ServerContext, user: bytes, password: bytes, then: Callable[[], Reply]) -> Reply:
-    """What ``then`` answers after the login, which may take a while. Raises AuthError (WRONGPASS)."""
+    """Log in, asynchronously if necessary, and return the result of ``then``. Raises AuthError (WRONGPASS)."""
     guard, client = context.node.guard, context.client
 
     async def later() -> Reply:
@@ -125,10 +125,10 @@ def _logged_in(context: ServerContext, user: bytes, password: bytes, then: Calla
         return then()
 
     def ended(task: asyncio.Task[Reply]) -> None:
-        if task.cancelled():  # the client has learnt all the same that its password was not recognised
+        if task.cancelled():  # the delay already told the client that its password was not recognized
             guard.failed_login(client, user)
         else:
-            task.exception()  # its connection may be gone, and an error that nobody has read would count as an internal error
+            task.exception()  # retrieve it: if the connection is gone, an unretrieved error would count as an internal error
 
     if guard.log_in(client, user, password):
         return then()
@@ -150,10 +150,10 @@ def auth(context: ServerContext, argv: Argv) -> Reply:
 
 @dataclass(frozen=True, slots=True)
 class _HelloOptions:
-    """The arguments of HELLO, checked."""
+    """The validated arguments of HELLO."""
 
     proto: int
-    """0: leave it."""
+    """The requested protocol version, or 0 to keep the current one."""
     credentials: tuple[bytes, bytes] | None = None
     name: str | None = None
 
@@ -184,7 +184,7 @@ def _hello_options(argv: Argv) -> _HelloOptions:
 def hello(context: ServerContext, argv: Argv) -> Reply:
     options = _hello_options(argv) if len(argv) > 1 else _HelloOptions(0)
     if options.proto == 2 and context.client.follows:
-        raise CommandError("changes are pushed to this connection, which RESP2 cannot do: say RAFT.UNWATCH first")
+        raise CommandError("changes are pushed to this connection, which RESP2 cannot do: send RAFT.UNWATCH first")
     if options.credentials is not None:
         return _logged_in(context, *options.credentials, lambda: _greet(context, options))
     if not context.client.authenticated:
@@ -212,7 +212,7 @@ def _greet(context: ServerContext, options: _HelloOptions) -> Reply:
 
 
 @command("TIME", arity=1, flags="loading stale fast", group="server", since="2.6.0", scope="server",
-         summary="This node's clock: seconds since the epoch, and microseconds.")  # fmt: skip
+         summary="Return this node's time: seconds since the epoch, and microseconds.")  # fmt: skip
 def time_(context: ServerContext, _argv: Argv) -> Reply:
     seconds, millis = divmod(context.node.clock.wall_ms(), 1000)
     return [b"%d" % seconds, b"%d" % (millis * 1000)]

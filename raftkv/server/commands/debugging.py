@@ -1,4 +1,4 @@
-"""DEBUG, as far as it harms nobody, and LOLWUT."""
+"""The harmless subset of DEBUG, and LOLWUT."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _REPLIES: Final[dict[bytes, Reply]] = {
     b"true": True,
     b"false": False,
 }
-"""What DEBUG PROTOCOL answers, as Redis does: for those who test a client."""
+"""The replies of DEBUG PROTOCOL, identical to Redis'. They are used to test client libraries."""
 
 
 async def _sleep(seconds: float) -> Reply:
@@ -37,7 +37,7 @@ async def _sleep(seconds: float) -> Reply:
 
 @command("DEBUG", arity=-2, flags="admin noscript loading stale", group="server", since="1.0.0", scope="server",
          syntax="(SLEEP seconds | PROTOCOL type | HELP)",
-         summary="SLEEP: OK after some seconds, for which nobody else waits. PROTOCOL: a reply of a type "
+         summary="SLEEP: return OK after a delay, without blocking other clients. PROTOCOL: return a sample reply of a type "
          "(string, integer, double, null, array, set, map, verbatim, true, false).")  # fmt: skip
 def debug(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     word = argv[1].upper()
@@ -55,8 +55,8 @@ def debug(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
             )
         return _REPLIES[argv[2].lower()]
     raise CommandError(
-        "DEBUG has SLEEP, PROTOCOL and HELP here. What a value is like, OBJECT ENCODING, MEMORY USAGE and DUMP say; what a node "
-        "does, INFO and RAFT.STATUS"
+        "DEBUG supports only SLEEP, PROTOCOL and HELP. To inspect a value use OBJECT ENCODING, MEMORY USAGE or DUMP; to inspect "
+        "a node use INFO or RAFT.STATUS"
     )
 
 
@@ -64,7 +64,7 @@ _ROWS: Final = 16
 
 
 @command("LOLWUT", arity=-1, flags="readonly fast", group="server", since="5.0.0", scope="server", syntax="[VERSION version]",
-         summary="A triangle of Sierpinski, and the version of raftkv.")  # fmt: skip
+         summary="Draw a Sierpinski triangle and show the raftkv version.")  # fmt: skip
 def lolwut(_context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 1:
         if len(argv) < 3 or argv[1].upper() != b"VERSION":

@@ -1,4 +1,4 @@
-"""SLOWLOG, LATENCY, MEMORY, MODULE: what people and tools ask when something is slow or large.
+"""SLOWLOG, MONITOR, LATENCY, MEMORY and MODULE: commands for diagnosing latency and memory use.
 
 Formats: https://redis.io/docs/latest/commands/slowlog-get/, latency-histogram, memory-stats (7.0).
 """
@@ -20,7 +20,7 @@ _SLOWLOG_DEFAULT = 10
 
 # ---------------------------------------------------------------- SLOWLOG
 @command("SLOWLOG GET", arity=-2, flags=_LOG, group="server", since="2.2.12", scope="server", syntax="[count]",
-         summary="The newest slow commands of this node; -1: all.", complexity="O(N) with N the number of entries answered")  # fmt: skip
+         summary="Return this node's most recent slow log entries; -1 returns all.", complexity="O(N) with N the number of entries returned")  # fmt: skip
 def slowlog_get(context: ServerContext, argv: Argv) -> Reply:
     count = _SLOWLOG_DEFAULT
     if len(argv) > 2:
@@ -32,20 +32,20 @@ def slowlog_get(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("SLOWLOG LEN", arity=2, flags=_LOG, group="server", since="2.2.12", scope="server",
-         summary="How many slow commands are kept.")  # fmt: skip
+         summary="Return the number of slow log entries.")  # fmt: skip
 def slowlog_len(context: ServerContext, _argv: Argv) -> Reply:
     return len(context.node.slowlog)
 
 
 @command("SLOWLOG RESET", arity=2, flags=_LOG, group="server", since="2.2.12", scope="server",
-         summary="Forget all slow commands.", complexity="O(N) with N the number of entries")  # fmt: skip
+         summary="Clear the slow log.", complexity="O(N) with N the number of entries")  # fmt: skip
 def slowlog_reset(context: ServerContext, _argv: Argv) -> Reply:
     context.node.slowlog.reset()
     return OK
 
 
 @command("MONITOR", arity=1, flags="admin noscript loading stale", group="server", since="1.0.0", scope="server",
-         summary="See what the clients of this node ask, until RESET. Passwords are left out.")  # fmt: skip
+         summary="Stream the commands that this node's clients send, until RESET. Passwords are redacted.")  # fmt: skip
 def monitor(context: ServerContext, _argv: Argv) -> Reply:
     context.node.account.monitors.add(context.client)
     return OK
@@ -56,25 +56,25 @@ declare_help("SLOWLOG", "server", "6.2.0")
 
 # ---------------------------------------------------------------- LATENCY
 @command("LATENCY LATEST", arity=2, flags=_LATENCY, group="server", since="2.8.13", scope="server",
-         summary="Latency events: none, the metrics and LATENCY HISTOGRAM have the figures.")  # fmt: skip
+         summary="List latency events. Always empty; use the metrics or LATENCY HISTOGRAM.")  # fmt: skip
 def latency_latest(_context: ServerContext, _argv: Argv) -> Reply:
     return []
 
 
 @command("LATENCY HISTORY", arity=3, flags=_LATENCY, group="server", since="2.8.13", scope="server", syntax="event",
-         summary="Samples of a latency event: none.")  # fmt: skip
+         summary="List the samples of a latency event. Always empty.")  # fmt: skip
 def latency_history(_context: ServerContext, _argv: Argv) -> Reply:
     return []
 
 
 @command("LATENCY RESET", arity=-2, flags=_LATENCY, group="server", since="2.8.13", scope="server", syntax="[event [event ...]]",
-         summary="How many latency events were forgotten: 0.")  # fmt: skip
+         summary="Reset latency events. Always returns 0.")  # fmt: skip
 def latency_reset(_context: ServerContext, _argv: Argv) -> Reply:
     return 0
 
 
 @command("LATENCY DOCTOR", arity=2, flags=_LATENCY, group="server", since="2.8.13", scope="server",
-         summary="Where to look when something is slow.")  # fmt: skip
+         summary="Summarize the slow log and suggest where to investigate latency.")  # fmt: skip
 def latency_doctor(context: ServerContext, _argv: Argv) -> Reply:
     entries = context.node.slowlog.get()
     slowest = max((entry.micros for entry in entries), default=0)
@@ -89,20 +89,20 @@ def _histogram(statistics: CommandStatistics) -> Reply:
 
 
 @command("LATENCY HISTOGRAM", arity=-2, flags=_LATENCY, group="server", since="7.0.0", scope="server",
-         syntax="[command [command ...]]", summary="Cumulative distribution of how long commands took, in microseconds.",
+         syntax="[command [command ...]]", summary="Return the cumulative distribution of command latencies, in microseconds.",
          complexity="O(N) with N the number of commands")  # fmt: skip
 def latency_histogram(context: ServerContext, argv: Argv) -> Reply:
     known = {name: one for name, one in sorted(context.node.statistics().commands.items()) if one.calls}
     asked = [word.decode("utf-8", "replace").lower() for word in argv[2:]] or list(known)
     chosen: dict[str, CommandStatistics] = {}
     for name in asked:
-        # A container's name stands for all of its sub-commands, as in Redis.
+        # A container's name selects all of its sub-commands, as in Redis.
         chosen.update({one: found for one, found in known.items() if one == name or one.startswith(name + "|")})
     return {name.encode(): _histogram(statistics) for name, statistics in chosen.items()}
 
 
 @command("LATENCY GRAPH", arity=3, flags=_LATENCY, group="server", since="2.8.13", scope="server", syntax="event",
-         summary="Refused: there are no samples of latency events to draw.")  # fmt: skip
+         summary="Always fails, because raftkv records no latency events.")  # fmt: skip
 def latency_graph(_context: ServerContext, argv: Argv) -> Reply:
     raise CommandError(f"No samples available for event '{shown(argv[2])}'")
 
@@ -112,7 +112,7 @@ declare_help("LATENCY", "server", "2.8.13")
 
 # ---------------------------------------------------------------- MEMORY
 @command("MEMORY DOCTOR", arity=2, flags="", group="server", since="4.0.0", scope="server",
-         summary="How much memory this process takes, and of how much.")  # fmt: skip
+         summary="Report this process's memory use and the machine's total memory.")  # fmt: skip
 def memory_doctor(context: ServerContext, _argv: Argv) -> Reply:
     usage = context.node.process_usage()
     keys = sum(database.size for database in context.node.machine.keyspace.databases)
@@ -123,7 +123,7 @@ def memory_doctor(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("MEMORY STATS", arity=2, flags="", group="server", since="4.0.0", scope="server",
-         summary="Memory of this process and of its connections, in bytes.",
+         summary="Return the memory use of this process and its connections, in bytes.",
          complexity="O(N) with N the number of connections")  # fmt: skip
 def memory_stats(context: ServerContext, _argv: Argv) -> Reply:
     node = context.node
@@ -140,13 +140,13 @@ def memory_stats(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("MEMORY MALLOC-STATS", arity=2, flags="", group="server", since="4.0.0", scope="server",
-         summary="What Redis answers without jemalloc: there are no figures. MEMORY STATS has some.")  # fmt: skip
+         summary="Report that allocator statistics are unavailable, as Redis does without jemalloc. See MEMORY STATS.")  # fmt: skip
 def memory_malloc_stats(_context: ServerContext, _argv: Argv) -> Reply:
     return b"Stats not supported for the current allocator"
 
 
 @command("MEMORY PURGE", arity=2, flags="", group="server", since="4.0.0", scope="server",
-         summary="Nothing: what is free goes back to the system by itself.")  # fmt: skip
+         summary="Has no effect: free memory is returned to the operating system automatically.")  # fmt: skip
 def memory_purge(_context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
@@ -156,7 +156,7 @@ declare_help("MEMORY", "server", "4.0.0")
 
 # ---------------------------------------------------------------- MODULE
 @command("MODULE LIST", arity=2, flags="admin noscript", group="server", since="4.0.0", scope="server",
-         summary="Loaded modules: none, there is nothing to load them with.")  # fmt: skip
+         summary="List the loaded modules. Always empty, because raftkv does not support modules.")  # fmt: skip
 def module_list(_context: ServerContext, _argv: Argv) -> Reply:
     return []
 

@@ -1,4 +1,6 @@
-"""``docs/commands.md`` from the table of commands: ``python -m raftkv.server.commands.docs > docs/commands.md``."""
+"""Generates the command reference from the command table: ``python -m raftkv.server.commands.docs >
+docs/commands.md``.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ _GROUPS: Final = {
     "set": "Sets",
     "hash": "Hashes",
     "sorted-set": "Sorted sets",
-    "geo": "Places",
+    "geo": "Geospatial indexes",
     "stream": "Streams",
     "json": "JSON documents",
     "generic": "Keys",
@@ -31,37 +33,39 @@ _GROUPS: Final = {
     "raft": "Raft",
     "eventual": "Eventual databases",
 }
-"""Group to its title, in the order of the document; a group that is not here stands at the end under its own name."""
+"""The title of each command group, in document order. Unlisted groups go at the end under their own names."""
 
 _HEAD: Final = """\
 # Commands
 
-Made from the table of commands by `python -m raftkv.server.commands.docs`; a test compares the two.
-*since* is the version of Redis that a command has come with, or the version of raftkv for our own.
-Writes go through the Raft log and are on a majority of disks before they are answered; reads are linearizable on
-every node. Commands of the groups Connection, Server, Cluster, Sentinel and Raft speak of the node that gets them.
+Generated from the command table by `python -m raftkv.server.commands.docs`; a test checks that it is up to date.
+*since* is the Redis version that introduced a command, or the raftkv version for raftkv's own commands.
+Writes go through the Raft log and are on a majority of disks before they are acknowledged. Reads are linearizable on
+every node. Connection, Server, Cluster, Sentinel and Raft commands refer to the node that receives them.
 
-**Time to live.** A key expires for all clients at once: who was told that it is gone will not see it again until
-somebody writes it, at whatever node. `TTL` and `PTTL` count by the leader's time; when another node takes over, what is
-left may grow by some milliseconds ([clocks](cluster.md#clocks)).
+**Time to live.** A key expires for all clients at once. After a client has seen a key expire, no node returns the key
+until it is written again. `TTL` and `PTTL` use the leader's clock, so after a leader change the remaining time may grow
+by a few milliseconds ([clocks](cluster.md#clocks)).
 
-**Waiting for an element.** `BLPOP` and its relatives wait at any node. Whoever has waited longest gets the element,
-wherever it is connected, and a new leader changes nothing. What a client has not got, because it hung up or its node
-ended, goes back. What it has got is its own, as in Redis: let `BLMOVE` keep a copy of work that must not be lost with a
-worker. Two cases are left. A node that gives an element while some member cannot hear it, and then ends, may have given
-one that another client gets, too. And an element on its way to a client counts as given if all nodes end at once.
+**Blocking commands.** `BLPOP` and related commands can block on any node. The client that has waited longest gets the
+element, whichever node it is connected to, and leader changes do not affect the order. An element that was not
+delivered, because the client disconnected or its node stopped, is put back. A delivered element belongs to the client,
+as in Redis, so use `BLMOVE` to keep a copy of work that must survive a worker's crash. There are two exceptions. If a
+node delivers an element while it is partitioned from some member and then stops, another client may get the same
+element. If all nodes stop at once, an element in flight to a client counts as delivered.
 
-`XREAD` and `XREADGROUP` with `BLOCK` wait in the same way, and so each costs an entry of the log. What a consumer has
-not got stays pending for it, as in Redis: it reads its history after a lost connection, or another one claims it.
+`XREAD` and `XREADGROUP` with `BLOCK` use the same mechanism, so each costs a log entry. Entries that a consumer did not
+receive stay pending, as in Redis: the consumer reads its history after reconnecting, or another consumer claims them.
 """
 
 
 _MISSING_HEAD: Final = """\
-## Not here
+## Unsupported commands
 
-Redis has commands for its own replication, persistence, clusters and users. Their errors say the same as this table.
+These Redis commands manage Redis' own replication, persistence, clusters and users. Their errors give the same advice
+as this table.
 
-| command | what there is instead |
+| command | alternative |
 |---|---|"""
 
 
@@ -80,7 +84,7 @@ def _row(one: Command) -> str:
 
 
 def render(commands: Iterable[Command]) -> str:
-    """The document about ``commands`` (top-level ones; sub-commands are found in them)."""
+    """Render the reference for the given top-level commands and their sub-commands."""
     groups: dict[str, list[Command]] = {group: [] for group in _GROUPS}
     for one in sorted(commands, key=lambda one: one.name):
         groups.setdefault(one.group, []).append(one)
@@ -99,7 +103,7 @@ def render(commands: Iterable[Command]) -> str:
 
 
 def load_all() -> list[Command]:
-    """Every command that a node has: importing the packages declares them."""
+    """Return every command of a node, after importing the packages that register them."""
     import raftkv.commands
     import raftkv.server.commands  # noqa: F401 -- fills the table
 

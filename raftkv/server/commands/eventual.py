@@ -1,4 +1,4 @@
-"""CRDT: what an eventual database knows beyond what commands show, and what its rules have thrown away."""
+"""CRDT.* commands: inspect replication lag, per-key metadata and the conflicts resolved in eventual databases."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _databases(context: ServerContext, *, selected: bool = False) -> EventualDat
 
 
 @command("CRDT.STATUS", arity=1, flags="loading stale", group="eventual", since=_SINCE, scope="server",
-         summary="Of each other member: what waits for it, and how far behind it is.")  # fmt: skip
+         summary="Report each peer's pending operations and replication lag.")  # fmt: skip
 def status(context: ServerContext, _argv: Argv) -> Reply:
     databases = _databases(context)
     exchange, now_ms = databases.exchange, databases.store.clock.now_ms
@@ -47,14 +47,14 @@ def status(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("CRDT.TOKEN", arity=1, flags="noscript fast", group="eventual", since=_SINCE, scope="server",
-         summary="A token for CRDT.WAIT on another node: it covers all that this node has.")  # fmt: skip
+         summary="Return a token that covers every write this node has, for CRDT.WAIT on another node.")  # fmt: skip
 def token(context: ServerContext, _argv: Argv) -> Reply:
     databases = _databases(context, selected=True)
     return b"%s:%d" % (context.node.replicator.status().node_id.encode(), databases.store.clock.now_ms)
 
 
 @command("CRDT.WAIT", arity=3, flags="noscript", group="eventual", since=_SINCE, scope="server", syntax="token timeout",
-         summary="Wait until this node has all that a token covers, milliseconds at most: 1, or 0 if it has not.")  # fmt: skip
+         summary="Wait until this node has every write that a token covers. Returns 1, or 0 after the timeout in milliseconds.")  # fmt: skip
 def wait(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     databases = _databases(context, selected=True)
     name, _, time = argv[1].decode("ascii", "replace").rpartition(":")
@@ -84,7 +84,7 @@ async def _heard(
 
 @command("CRDT.INFO", arity=2, flags="readonly", keys=(1, 1, 1), group="eventual", since=_SINCE, scope="server", syntax="key",
          complexity="O(N) for N elements",
-         summary="What is known of a key: types, writes, sums, what is only remembered, and when it was last written.")  # fmt: skip
+         summary="Return a key's CRDT metadata: types, writes, counter sums, tombstones and the time of the last write.")  # fmt: skip
 def info(context: ServerContext, argv: Argv) -> Reply:
     from raftkv.eventual.contents import NAMES
     from raftkv.eventual.stamps import ms_of, replica_of
@@ -107,8 +107,8 @@ def info(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("CRDT.CONFLICTS", arity=-1, flags="readonly", group="eventual", since=_SINCE, scope="server", syntax="[key]",
-         complexity="O(N) for N conflicts that are kept",
-         summary="What this node has seen thrown away, newest last: the value that lost, why, when both were written.")  # fmt: skip
+         complexity="O(N) for N conflicts retained",
+         summary="List the conflicts this node resolved, newest last: the losing value, the reason and both write times.")  # fmt: skip
 def conflicts(context: ServerContext, argv: Argv) -> Reply:
     from raftkv.eventual.stamps import ms_of, replica_of
 

@@ -1,4 +1,4 @@
-"""FAULT: cut a node off from others, to see what happens. Only where the setting ``faults`` allows it."""
+"""FAULT: partition a node from its peers, for testing. Requires the ``faults`` setting."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _check_allowed(node: Node) -> None:
 
 @command("FAULT CUT", arity=-3, flags="admin noscript no_multi loading stale", group="server", since=_SINCE, scope="server",
          syntax="member|* [milliseconds]",
-         summary="Cut this node off from another, or from all, until FAULT HEAL or for so long.")  # fmt: skip
+         summary="Partition this node from one peer or all peers, until FAULT HEAL or for the given time.")  # fmt: skip
 def cut(context: ServerContext, argv: Argv) -> Reply:
     node = context.node
     _check_allowed(node)
@@ -34,7 +34,7 @@ def cut(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("FAULT HEAL", arity=2, flags="admin noscript no_multi loading stale", group="server", since=_SINCE, scope="server",
-         summary="Let this node talk to all others again.")  # fmt: skip
+         summary="Reconnect this node to all its peers.")  # fmt: skip
 def heal(context: ServerContext, _argv: Argv) -> Reply:
     _check_allowed(context.node)
     context.node.cut_off(set(), 0)

@@ -1,4 +1,4 @@
-"""RAFT.WATCH: changes to keys, with their places in the log (:mod:`raftkv.server.feed`)."""
+"""RAFT.WATCH: stream key changes together with their log indexes (:mod:`raftkv.server.feed`)."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ def _parse(argv: Argv, database: int) -> tuple[list[Interest], int | None]:
 
 
 @command("RAFT.WATCH", arity=-3, flags="noscript no_multi", group="raft", since=_SINCE, scope="server", syntax=_SYNTAX,
-         summary="Get every change to these keys pushed, in order and with its index in the log; the index after which that "
-         "begins. Needs RESP3.",
-         complexity="O(1); from the past O(N + M) in another process, for N keys and M commands since a snapshot")  # fmt: skip
+         summary="Push every change to these keys, in order and with its log index. Returns the index after which the stream "
+         "starts. Requires RESP3.",
+         complexity="O(1); replaying history is O(N + M) in a separate process, for N keys and M commands since a snapshot")  # fmt: skip
 async def watch(context: ServerContext, argv: Argv) -> Reply:
     client = context.client
     interests, first = _parse(argv, client.db)
     if client.proto != 3:
-        raise CommandError("changes are pushed, which RESP2 cannot do: say HELLO 3 first")
+        raise CommandError("changes are pushed, which RESP2 cannot do: send HELLO 3 first")
     if client.eventual:
         raise CommandError(f"database {client.db} is eventual: its changes have no order. Watch a linearizable one")
     if client.follows:
         raise CommandError("this connection watches already: name all keys and prefixes at once, after RAFT.UNWATCH")
     await completed(context.node.replicator.read_barrier)
     client.watches_with = argv
-    context.node.guard.check(client, lookup(argv), argv)  # its rights may have changed meanwhile
+    context.node.guard.check(client, lookup(argv), argv)  # its permissions may have changed during the barrier
     return await context.node.feed.watch(client, interests, first)
 
 
 @command("RAFT.UNWATCH", arity=1, flags="noscript no_multi fast", group="raft", since=_SINCE, scope="server",
-         summary="End the RAFT.WATCH of this connection; 1 if there was one.")  # fmt: skip
+         summary="Cancel this connection's RAFT.WATCH. Returns 1 if there was one.")  # fmt: skip
 def unwatch(context: ServerContext, _argv: Argv) -> Reply:
     return int(context.node.feed.forget(context.client))

@@ -1,4 +1,4 @@
-"""STATS and HEALTH, kvlite's words: this node at a glance. INFO and RAFT.STATUS have the details."""
+"""STATS and HEALTH: kvlite's commands for a short summary of this node. INFO and RAFT.STATUS give the details."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAJORITY_S: Final = 1.0
 
 
 @command("STATS", arity=1, flags="loading stale", group="server", since="raftkv 0.1.0", scope="server",
-         summary="The main figures of this node: keys, clients, commands, memory, log.")  # fmt: skip
+         summary="Return this node's main statistics: keys, clients, commands, memory and log.")  # fmt: skip
 def stats(context: ServerContext, _argv: Argv) -> Reply:
     node = context.node
     status, counted, databases = node.replicator.status(), node.statistics(), databases_of(node)
@@ -45,7 +45,7 @@ def stats(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("HEALTH", arity=1, flags="noscript loading stale no_multi", group="server", since="raftkv 0.1.0", scope="server",
-         summary="As JSON: whether this node is healthy, degraded or unavailable, and why.")  # fmt: skip
+         summary="Report as JSON whether this node is healthy, degraded or unavailable, and why.")  # fmt: skip
 async def health(context: ServerContext, _argv: Argv) -> Reply:
     node = context.node
     failure = await _why_unavailable(node)
@@ -64,7 +64,7 @@ async def health(context: ServerContext, _argv: Argv) -> Reply:
 
 
 async def _why_unavailable(node: Node) -> str:
-    """Empty if a linearizable read succeeds now: a node that was just cut off cannot tell otherwise."""
+    """Return why a linearizable read fails, or "" if it succeeds. Only a read can detect a recent partition."""
     status = node.replicator.status()
     if status.halted or status.apply_paused:
         return status.halted or status.apply_paused

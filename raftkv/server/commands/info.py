@@ -1,7 +1,7 @@
-"""INFO: the state of this node, in Redis' names where Redis has one, and in a section ``# Raft`` of our own.
+"""INFO: this node's state, under Redis' field names where they exist, plus an extra ``# Raft`` section.
 
-A field that Redis has and raftkv has no figure for is left out rather than answered with an invented one.
-No secret is in here. Source of the names: https://redis.io/docs/latest/commands/info/ (7.0).
+A Redis field with no raftkv equivalent is omitted rather than given a made-up value. The output contains no secrets.
+Source of the names: https://redis.io/docs/latest/commands/info/ (7.0).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from raftkv.versions import LATEST
 Fields: TypeAlias = dict[str, object]
 
 TTL_SAMPLE: Final = 100
-"""Expiries that ``avg_ttl`` of a database is the mean of."""
+"""The number of TTLs sampled to compute a database's ``avg_ttl``."""
 _OS: Final = f"{platform.system()} {platform.release()} {platform.machine()}"
 _LOSS: Final = {
     "always": "nothing",
@@ -72,7 +72,7 @@ def _clients(node: Node, _status: ReplicationStatus) -> Fields:
 
 
 def _memory(node: Node, _status: ReplicationStatus) -> Fields:
-    """``used_memory`` is what ``maxmemory`` is compared with; while nothing is counted, the resident size."""
+    """``used_memory`` is the value compared with ``maxmemory``, or the resident size while memory accounting is off."""
     usage, budget = node.process_usage(), node.memory
     budget.look(int(1000 * node.clock.monotonic()))
     used, peak = (budget.used, budget.peak) if budget.counts else (usage.rss_bytes, usage.rss_peak_bytes)
@@ -98,10 +98,10 @@ def _memory(node: Node, _status: ReplicationStatus) -> Fields:
 
 
 def _persistence(node: Node, status: ReplicationStatus) -> Fields:
-    """The log is what Redis calls the append-only file, a snapshot what it calls RDB; ours are the
-    fields from ``fsync_policy`` on.
+    """The AOF fields describe the log and the RDB fields describe snapshots. From ``fsync_policy`` on, the fields are
+    raftkv's own.
 
-    One job writes a snapshot and shortens the log, so what Redis says of a save and of a rewrite is said of it.
+    A single job writes a snapshot and compacts the log, so it is reported under both the save and rewrite fields.
     """
     saves, disk = node.saves, node.replicator.disk()
     under_way, current_s = node.saves.under_way, int(status.saving_s)
@@ -193,7 +193,7 @@ def _stats(node: Node, _status: ReplicationStatus) -> Fields:
 
 
 def _replication(node: Node, status: ReplicationStatus) -> Fields:
-    """The leader is the master, the others its replicas; an offset is an index of the Raft log."""
+    """Report the leader as the master and its peers as replicas. Offsets are Raft log indexes."""
     found = members(node)
     fields: Fields
     if status.role == "leader":
@@ -226,7 +226,9 @@ def _replication(node: Node, status: ReplicationStatus) -> Fields:
 
 
 def _redis_replicas(node: Node) -> Fields:
-    """Redis servers that copy this node. Who moves to one may go over when nothing is pending and all is taken."""
+    """Report the Redis servers that replicate this node. Cutover is safe once none has pending or
+    unacknowledged data.
+    """
     fields: Fields = {}
     for at, one in enumerate(node.replicas):
         host, replica = host_port(one.client.address)[0], one.client.replica
@@ -261,7 +263,7 @@ def _errorstats(node: Node, _status: ReplicationStatus) -> Fields:
 
 
 def percentile_us(statistics: CommandStatistics, percent: float) -> int:
-    """Upper bound, in microseconds, of the histogram's bucket that the percentile falls into; 0 without calls."""
+    """Return the upper bound, in microseconds, of the bucket that holds the percentile, or 0 if there were no calls."""
     wanted = statistics.calls * percent / 100
     return next((bound for bound, seen in statistics.histogram if seen >= wanted), 0)
 
@@ -347,13 +349,15 @@ SECTIONS: Final[dict[str, Callable[[Node, ReplicationStatus], Fields]]] = {
     "Keyspace": _keyspace,
     "Raft": _raft,
 }
-"""Title to what fills it, in the order of the answer."""
+"""Maps each section's title to the function that fills it, in reply order."""
 
 _ONLY_ON_REQUEST: Final = frozenset({"Commandstats", "Latencystats"})
 
 
 def chosen_sections(words: list[bytes]) -> list[str]:
-    """Titles for INFO's arguments; nothing stands for ``default``, unknown names for nothing."""
+    """Return the section titles that INFO's arguments select. No arguments means ``default``; unknown names are
+    ignored.
+    """
     asked = {word.decode("utf-8", "replace").lower() for word in words} or {"default"}
     everything = bool(asked & {"all", "everything"})
     default = "default" in asked
@@ -365,7 +369,7 @@ def chosen_sections(words: list[bytes]) -> list[str]:
 
 
 def render_info(node: Node, titles: list[str]) -> str:
-    """The text of INFO."""
+    """Render the given INFO sections as text."""
     status = node.replicator.status()
     parts = []
     for title in titles:
@@ -375,7 +379,7 @@ def render_info(node: Node, titles: list[str]) -> str:
 
 
 @command("INFO", arity=-1, flags="loading stale dangerous", group="server", since="1.0.0", scope="server",
-         syntax="[section [section ...]]", summary="State and counters of this node.",
+         syntax="[section [section ...]]", summary="Return this node's state and statistics.",
          complexity="O(N) with N the number of connections and commands")  # fmt: skip
 def info(context: ServerContext, argv: Argv) -> Reply:
     return text(render_info(context.node, chosen_sections(argv[1:])))

@@ -1,4 +1,4 @@
-"""RAFT.VERIFY and RAFT.REPAIR: compare the replicas now, and choose among them when no majority agrees."""
+"""RAFT.VERIFY and RAFT.REPAIR: compare the replicas on demand, and choose a source when no majority agrees."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _SINCE = "raftkv 0.1.0"
     group="raft",
     since=_SINCE,
     scope="server",
-    summary="At the leader: start a comparison of all data of the replicas. A minority that differs is repaired.",
+    summary="Start a full comparison of the replicas' data; a diverging minority is repaired. Send it to the leader.",
     complexity="O(N) with N the number of keys, in a child process of every member",
 )
 def raft_verify(context: ServerContext, _argv: Argv) -> Reply:
@@ -32,7 +32,7 @@ def raft_verify(context: ServerContext, _argv: Argv) -> Reply:
     since=_SINCE,
     scope="server",
     syntax="node-id",
-    summary="Start to replace the state of this node with that of another member; its old snapshots are kept.",
+    summary="Start replacing this node's state with another member's. The old snapshots are kept.",
     complexity="O(N) with N the number of keys",
 )
 def raft_repair(context: ServerContext, argv: Argv) -> Reply:

@@ -1,8 +1,8 @@
-"""COMMAND: the table of commands, told to clients in the forms that Redis 7.0 has for it.
+"""COMMAND: describes the command table to clients, in Redis 7.0's formats.
 
-Cluster clients route by COMMAND and COMMAND GETKEYS; redis-cli completes and hints from COMMAND DOCS.
-Sources: https://redis.io/docs/latest/commands/command/, command-docs, command-list; the forms of RESP3 (sets, maps)
-were compared with redis-server 7.0.
+Cluster clients route by COMMAND and COMMAND GETKEYS, and redis-cli builds completions and hints from COMMAND DOCS.
+Sources: https://redis.io/docs/latest/commands/command/, command-docs, command-list. The RESP3 types (sets, maps) were
+checked against redis-server 7.0.
 """
 
 from __future__ import annotations
@@ -25,26 +25,26 @@ FLAG_ORDER: Final = (
     "skip_slowlog", "fast", "no_auth", "may_replicate", "no_mandatory_keys", "no_async_loading", "no_multi", "movablekeys",
     "allow_busy",
 )  # fmt: skip
-"""Flags that clients know, in Redis' order. What else the table has (``dangerous``) only makes an ACL category."""
+"""The flags reported to clients, in Redis' order. Other flags (``dangerous``) only determine ACL categories."""
 
 
 def subcommands(one: Command) -> list[Command]:
-    """The sub-commands of a container, each once, by name."""
+    """Return a container's distinct sub-commands, sorted by name."""
     return sorted({id(sub): sub for sub in one.subcommands.values()}.values(), key=lambda sub: sub.name)
 
 
 def is_container(one: Command) -> bool:
-    """Whether ``one`` does nothing but hold sub-commands (COMMAND itself does something)."""
+    """Return whether the command only holds sub-commands. COMMAND is not a container, because it also runs alone."""
     return bool(one.subcommands) and one.syntax.startswith("subcommand ")
 
 
 def with_subcommands(commands: Iterable[Command]) -> list[Command]:
-    """Each command followed by its sub-commands."""
+    """Return the commands, each followed by its sub-commands."""
     return [found for one in commands for found in (one, *subcommands(one))]
 
 
 def find(name: bytes) -> Command | None:
-    """The command called ``get``, ``config`` or ``config|set``, in any case."""
+    """Look up a command by a case-insensitive name such as ``get``, ``config`` or ``config|set``."""
     parent, _, sub = name.upper().partition(b"|")
     found = TABLE.get(parent)
     if found is None or not sub:
@@ -54,18 +54,18 @@ def find(name: bytes) -> Command | None:
 
 # ---------------------------------------------------------------- COMMAND, COMMAND INFO
 def visible_flags(one: Command) -> list[str]:
-    """The flags of ``one`` that clients know."""
+    """Return the command's flags that are reported to clients."""
     flags = one.flags | {"movablekeys"} if one.key_finder is not None else one.flags
     return [flag for flag in FLAG_ORDER if flag in flags]
 
 
 def _key_specs(one: Command) -> list[Reply]:
-    """Where the keys are, and how they are used: one entry for all, or one for the first and one for the others."""
+    """Return the command's key specs: a single spec for all keys, or one for the first key and one for the rest."""
     first, last, step = one.keys
     uses = uses_of(one)
     if one.name in STREAMS_FROM:
         found: Reply = _searched("RO access", ("STREAMS", STREAMS_FROM[one.name]))
-        found[b"find_keys"][b"spec"] |= {b"lastkey": -1, b"limit": 2}  # the first half of what follows
+        found[b"find_keys"][b"spec"] |= {b"lastkey": -1, b"limit": 2}  # the keys are the first half of the remaining arguments
         return [found]
     if one.name == "MIGRATE":
         found = _searched("RW access delete incomplete", ("KEYS", -2))
@@ -88,7 +88,7 @@ def _key_range(use: list[str], first: int, last: int, step: int) -> Reply:
 
 
 def _counted_keys(use: list[str], at: int) -> Reply:
-    """Those behind their number: ``2 a b``."""
+    """Return the spec for keys that follow their count, as in ``2 a b``."""
     return _key_spec(use, at, b"keynum", {b"keynumidx": 0, b"firstkey": 1, b"keystep": 1})
 
 
@@ -98,7 +98,7 @@ def _key_spec(use: list[str], at: int, kind: bytes, where: Reply) -> Reply:
 
 
 def _searched(use: str, behind: tuple[str, int] | None) -> Reply:
-    """A key behind a word, or one that only COMMAND GETKEYS finds."""
+    """Return the spec for a key that follows a keyword, or for a key that only COMMAND GETKEYS can find."""
     flags: Reply = SetReply(use.split())
     if behind is None:
         unknown: Reply = {b"type": b"unknown", b"spec": {}}
@@ -110,7 +110,7 @@ def _searched(use: str, behind: tuple[str, int] | None) -> Reply:
 
 
 def info_entry(one: Command) -> list[Reply]:
-    """The ten elements of COMMAND INFO."""
+    """Return the ten elements of a command's COMMAND INFO entry."""
     subs = [info_entry(sub) for sub in subcommands(one)]
     return [
         one.wire_name.encode(),
@@ -118,14 +118,14 @@ def info_entry(one: Command) -> list[Reply]:
         SetReply(visible_flags(one)),
         *one.keys,
         SetReply(f"@{category}" for category in one.categories()),
-        SetReply(),  # tips: how to merge answers of many shards, of which there is one
+        SetReply(),  # tips describe how to merge replies across shards, and there is only one shard
         SetReply(_key_specs(one)),
         subs or SetReply(),
     ]
 
 
 @command("COMMAND", arity=-1, flags=_FLAGS, group="server", since="2.8.13", scope="server",
-         summary="Details of every command.", complexity="O(N) with N the number of commands")  # fmt: skip
+         summary="Return details of every command.", complexity="O(N) with N the number of commands")  # fmt: skip
 def command_(_context: object, argv: Argv) -> Reply:
     if len(argv) > 1:
         raise unknown_subcommand(argv)
@@ -133,8 +133,8 @@ def command_(_context: object, argv: Argv) -> Reply:
 
 
 @command("COMMAND INFO", arity=-2, flags=_FLAGS, group="server", since="2.8.13", scope="server",
-         syntax="[command-name [command-name ...]]", summary="Details of some commands; nil for one that is unknown.",
-         complexity="O(N) with N the number of commands asked for")  # fmt: skip
+         syntax="[command-name [command-name ...]]", summary="Return details of the given commands, with nil for each unknown name.",
+         complexity="O(N) with N the number of commands requested")  # fmt: skip
 def command_info(_context: object, argv: Argv) -> Reply:
     if len(argv) == 2:
         return [info_entry(one) for one in all_commands()]
@@ -143,7 +143,7 @@ def command_info(_context: object, argv: Argv) -> Reply:
 
 
 @command("COMMAND COUNT", arity=2, flags=_FLAGS, group="server", since="2.8.13", scope="server",
-         summary="How many commands there are.")  # fmt: skip
+         summary="Return the number of commands.")  # fmt: skip
 def command_count(_context: object, _argv: Argv) -> Reply:
     return len(all_commands())
 
@@ -164,7 +164,7 @@ def _argument_entry(argument: Argument) -> Reply:
 
 
 def docs_entry(one: Command) -> dict[bytes, Reply]:
-    """What COMMAND DOCS says of one command."""
+    """Return a command's COMMAND DOCS entry."""
     entry: dict[bytes, Reply] = {
         b"summary": one.summary.encode(),
         b"since": one.since.encode(),
@@ -180,8 +180,8 @@ def docs_entry(one: Command) -> dict[bytes, Reply]:
 
 
 @command("COMMAND DOCS", arity=-2, flags=_FLAGS, group="server", since="7.0.0", scope="server",
-         syntax="[command-name [command-name ...]]", summary="Documentation of commands; unknown ones are left out.",
-         complexity="O(N) with N the number of commands asked for")  # fmt: skip
+         syntax="[command-name [command-name ...]]", summary="Return the documentation of commands. Unknown names are skipped.",
+         complexity="O(N) with N the number of commands requested")  # fmt: skip
 def command_docs(_context: object, argv: Argv) -> Reply:
     found = [find(name) for name in argv[2:]] if len(argv) > 2 else all_commands()
     return {one.wire_name.encode(): docs_entry(one) for one in found if one is not None}
@@ -201,7 +201,7 @@ def _name_filter(kind: bytes, value: bytes) -> Callable[[Command], bool]:
 
 
 @command("COMMAND LIST", arity=-2, flags=_FLAGS, group="server", since="7.0.0", scope="server",
-         syntax="[FILTERBY <MODULE module-name | ACLCAT category | PATTERN pattern>]", summary="Names of commands.",
+         syntax="[FILTERBY <MODULE module-name | ACLCAT category | PATTERN pattern>]", summary="List command names.",
          complexity="O(N) with N the number of commands")  # fmt: skip
 def command_list(_context: object, argv: Argv) -> Reply:
     every = with_subcommands(all_commands())
@@ -230,14 +230,14 @@ def _keys_in(words: Argv) -> tuple[Command, list[bytes]]:
 
 
 @command("COMMAND GETKEYS", arity=-4, flags=_FLAGS, group="server", since="2.8.13", scope="server",
-         syntax="command [arg [arg ...]]", summary="The keys in a command.",
+         syntax="command [arg [arg ...]]", summary="Extract the keys from a command.",
          complexity="O(N) with N the number of arguments")  # fmt: skip
 def command_getkeys(_context: object, argv: Argv) -> Reply:
     return _keys_in(argv[2:])[1]
 
 
 @command("COMMAND GETKEYSANDFLAGS", arity=-4, flags=_FLAGS, group="server", since="7.0.0", scope="server",
-         syntax="command [arg [arg ...]]", summary="The keys in a command, each with how it is used.",
+         syntax="command [arg [arg ...]]", summary="Extract the keys from a command, each with its access flags.",
          complexity="O(N) with N the number of arguments")  # fmt: skip
 def command_getkeysandflags(_context: object, argv: Argv) -> Reply:
     one, keys = _keys_in(argv[2:])

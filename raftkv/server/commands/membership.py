@@ -1,8 +1,8 @@
-"""RAFT.MEMBERS and its changes: who belongs to the cluster, who joins, who leaves, who leads.
+"""RAFT.MEMBERS and related commands: list, add, remove and promote members, and transfer leadership.
 
-Only the leader changes anything. Any other node refuses (CLUSTERDOWN: certainly not done) and names the leader's
-address for clients. A change is acknowledged once it is committed; one that the leader has to wait with, because
-another is under way or a learner lags, is refused as TRYAGAIN. Source: Raft thesis, chapter 4.
+Only the leader accepts changes. Other nodes reject them with CLUSTERDOWN (definitely not applied) and name the leader's
+client address. A change is acknowledged once it is committed. If another change is in progress or a learner lags, the
+leader rejects it with TRYAGAIN. Source: Raft thesis, chapter 4.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ _SINCE = "raftkv 0.1.0"
 PARTING_POLL_S: Final = 0.005
 
 
-# ---------------------------------------------------------------- looking
+# ---------------------------------------------------------------- queries
 def _role_of(member: Member, status: ReplicationStatus) -> str:
-    """``learner`` of whoever has no vote, else what Raft calls it."""
+    """Return the member's Raft role, or ``learner`` for a non-voting member."""
     if member.leads:
         return "leader"
     if not member.voter:
@@ -36,7 +36,7 @@ def _role_of(member: Member, status: ReplicationStatus) -> str:
 
 
 def _lag(member: Member, status: ReplicationStatus) -> int:
-    """Entries that it is behind, as the leader knows it; -1 on any other node."""
+    """Return how many entries the member is behind the leader, or -1 if this node is not the leader."""
     if status.role != "leader":
         return -1
     return 0 if member.is_self else status.last_index - member.offset
@@ -47,7 +47,7 @@ def _last_contact_ms(member: Member) -> int:
 
 
 @command("RAFT.NODES", arity=1, flags="loading stale", group="raft", since=_SINCE, scope="server",
-         summary="Every member as this node sees it; match_index is known to the leader only.",
+         summary="List the members as this node sees them. Only the leader knows match_index.",
          complexity="O(N) with N the number of members")  # fmt: skip
 def raft_nodes(context: ServerContext, _argv: Argv) -> Reply:
     status = context.node.replicator.status()
@@ -72,8 +72,8 @@ def raft_nodes(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("RAFT.MEMBERS", arity=1, flags="loading stale", group="raft", since=_SINCE, scope="server",
-         summary="The configuration of the cluster by the newest entry in this node's log, and how each member does; "
-         "match_index and lag (entries behind) are known to the leader only.",
+         summary="Return the latest cluster configuration in this node's log, and each member's status. "
+         "Only the leader knows match_index and lag (in entries).",
          complexity="O(N) with N the number of members")  # fmt: skip
 def raft_members(context: ServerContext, _argv: Argv) -> Reply:
     status = context.node.replicator.status()
@@ -92,7 +92,7 @@ def raft_members(context: ServerContext, _argv: Argv) -> Reply:
 
 
 def _versions(member: Member, status: ReplicationStatus, node: Node) -> dict[bytes, Reply]:
-    """Both are 0 for a member that has not connected since this node started."""
+    """Return the member's version fields. Both are 0 if it has not connected since this node started."""
     if member.is_self:
         return {b"supported_version": LATEST, b"max_cluster_version": node.settings.max_cluster_version}
     peer = status.peers[member.node_id]
@@ -117,7 +117,7 @@ def _member_fields(member: Member, status: ReplicationStatus) -> dict[bytes, Rep
     }
 
 
-# ---------------------------------------------------------------- changing
+# ---------------------------------------------------------------- changes
 def require_leader(node: Node) -> None:
     """Raise an error that names the leader, unless this node is the leader."""
     status = node.replicator.status()
@@ -134,7 +134,7 @@ def require_leader(node: Node) -> None:
 
 
 async def _changed(context: ServerContext, change: MembershipChange) -> Reply:
-    """Have the leader commit ``change``."""
+    """Commit a membership change. This node must be the leader."""
     node = context.node
     require_leader(node)
 
@@ -151,8 +151,8 @@ def _text(raw: bytes) -> str:
 
 @command("RAFT.ADD", arity=-3, flags="admin noscript", group="raft", since=_SINCE, scope="server",
          syntax="node host:port [LEARNER] [REPLACES member]",
-         summary="Add a node that listens for its peers at host:port. It gets the log as a learner and becomes a voter once it has "
-         "caught up, in the place of member if that is given; with LEARNER it stays one until RAFT.PROMOTE.")  # fmt: skip
+         summary="Add a node that listens for peers at host:port. It joins as a learner and is promoted to voter once it has "
+         "caught up, replacing member if given. With LEARNER it remains a learner until RAFT.PROMOTE.")  # fmt: skip
 async def raft_add(context: ServerContext, argv: Argv) -> Reply:
     try:
         ((node_id, address),) = Members().read({_text(argv[1]): _text(argv[2])}).items()
@@ -160,7 +160,7 @@ async def raft_add(context: ServerContext, argv: Argv) -> Reply:
         raise CommandError(str(error)) from None
     if is_wildcard(split_address(address)[0]):
         raise CommandError(
-            f"nobody can connect to {address}; give the address at which the other nodes reach {node_id}"
+            f"nobody can connect to {address}; use an address at which the other nodes can reach {node_id}"
         )
     promote, replaces = True, ""
     rest = argv[3:]
@@ -173,13 +173,13 @@ async def raft_add(context: ServerContext, argv: Argv) -> Reply:
             case _:
                 raise CommandError("syntax error")
     if replaces and not promote:
-        raise CommandError("LEARNER and REPLACES do not go together: what replaces a member has to become a voter")
+        raise CommandError("LEARNER and REPLACES cannot be combined: a replacement must become a voter")
     return await _changed(context, Add(node_id, address, promote, replaces))
 
 
 @command("RAFT.REMOVE", arity=2, flags="admin noscript", group="raft", since=_SINCE, scope="server", syntax="member",
-         summary="Remove a member for good: it stops, and its data directory is never admitted again. A leader that is to be "
-         "removed hands over first and answers CLUSTERDOWN: ask the next one.")  # fmt: skip
+         summary="Remove a member permanently: it stops, and its data directory can never rejoin. A leader asked to remove "
+         "itself transfers leadership and replies CLUSTERDOWN; retry at the new leader.")  # fmt: skip
 async def raft_remove(context: ServerContext, argv: Argv) -> Reply:
     node = context.node
     while True:
@@ -190,13 +190,13 @@ async def raft_remove(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("RAFT.PROMOTE", arity=2, flags="admin noscript", group="raft", since=_SINCE, scope="server", syntax="member",
-         summary="Make a learner that has caught up a voter.")  # fmt: skip
+         summary="Promote a learner that has caught up to voter.")  # fmt: skip
 async def raft_promote(context: ServerContext, argv: Argv) -> Reply:
     return await _changed(context, Promote(_text(argv[1])))
 
 
 @command("RAFT.TRANSFER", arity=-1, flags="admin noscript", group="raft", since=_SINCE, scope="server", syntax="[member]",
-         summary="Hand leadership to a voter, or to the one that has most of the log.")  # fmt: skip
+         summary="Transfer leadership to the given voter, or to the most up-to-date voter.")  # fmt: skip
 async def raft_transfer(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 2:
         raise CommandError("wrong number of arguments for 'raft.transfer' command")

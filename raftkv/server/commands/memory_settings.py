@@ -1,4 +1,4 @@
-"""CONFIG GET and CONFIG SET of the settings of memory, which are the cluster's: every member holds all data."""
+"""CONFIG GET and CONFIG SET for the memory settings. They are cluster-wide, because every member holds all the data."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkv.server.clients import GroupTicket, completed
 from raftkv.server.context import Node
 
 OWN: Final = "default"
-"""The value that gives each node back what it was started with."""
+"""The value that resets each node to the setting it was started with."""
 
 
 def _declared(name: str) -> str:
@@ -21,18 +21,18 @@ def _declared(name: str) -> str:
 
 
 def is_shared(name: str) -> bool:
-    """Whether this is one of them, however it is spelt."""
+    """Return whether ``name``, in any spelling, is a cluster-wide setting."""
     return _declared(name) in CLUSTER_WIDE
 
 
 def shared_view(node: Node) -> dict[str, str]:
-    """As they hold now; ``maxmemory`` in bytes, which is what tools expect."""
+    """Return the current cluster-wide settings. ``maxmemory`` is in bytes, as tools expect."""
     shown = {SETTINGS[name].config_name: str(getattr(node.memory.settings, name)) for name in CLUSTER_WIDE}
     return shown | {"maxmemory": str(node.memory.limit)}
 
 
 def shared_values(node: Node, pairs: Sequence[tuple[str, str]]) -> dict[str, str]:
-    """What these pairs say, as the log has it. Raises ConfigError."""
+    """Validate the name-value pairs and return them in the form stored in the log. Raises ConfigError."""
     checked = change_all(node.settings, [pair for pair in pairs if pair[1].lower() != OWN])
     return {
         _declared(name): "" if value.lower() == OWN else str(getattr(checked, _declared(name))) for name, value in pairs
@@ -40,19 +40,22 @@ def shared_values(node: Node, pairs: Sequence[tuple[str, str]]) -> dict[str, str
 
 
 def changes_nothing(node: Node, values: dict[str, str]) -> bool:
-    """A tool confirms that there is no limit. That needs no entry, which members of an older version could not read."""
+    """Return whether the values are a no-op, as when a tool confirms that there is no limit.
+
+    A no-op needs no log entry. This matters because members on an older version could not read the entry.
+    """
     untouched = not (node.memory.counts or node.machine.memory.settings)
     return untouched and all(value in {"", str(getattr(node.settings, name))} for name, value in values.items())
 
 
 async def share(node: Node, values: dict[str, str]) -> None:
-    """Give them to all members, and wait until they hold here. Raises what a write raises."""
+    """Replicate the values to all members and wait until they are applied here. Raises the same errors as a write."""
 
     def submit(done: Applied) -> None:
         node.forwarder.submit(GroupTicket(setting(values), [], 2, done))
 
     def await_applied(index: int, done: Applied) -> None:
-        node.replicator.await_applied(index, lambda _: done(None, None))  # it is committed, even if this node lags
+        node.replicator.await_applied(index, lambda _: done(None, None))  # the entry is committed, even if this node lags
 
     await completed(node.replicator.read_barrier)
     if not changes_nothing(node, values):

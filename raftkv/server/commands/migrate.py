@@ -1,7 +1,7 @@
-"""MIGRATE: keys go to another server. https://redis.io/docs/latest/commands/migrate/, version 7.0.
+"""MIGRATE: move keys to another server. https://redis.io/docs/latest/commands/migrate/, version 7.0.
 
-Redis stands still until the other server has answered. A cluster must not: so the keys are watched, copied, and then
-removed only if nobody has changed them meanwhile.
+Redis blocks until the target replies, which a cluster cannot afford. Instead the keys are watched, copied, and then
+deleted only if they did not change in the meantime.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from raftkv.server.context import ServerContext
 from raftkv.tls.mistakes import explain, is_mistake
 
 PIECE_BYTES: Final = 64 * 1024
-"""The timeout holds for each piece, not for all."""
+"""The size of each write to the target. The timeout applies per chunk, not to the whole transfer."""
 REPLY_BYTES_MAX: Final = 4096
-"""For each command; whoever says more is no Redis."""
+"""The reply size limit per command. A target that sends more is not a Redis server."""
 _PASSWORDS: Final = {b"AUTH": 1, b"AUTH2": 2}
 
 
 class TargetError(RaftKVError):
-    """The keys are still here, and may be over there, too."""
+    """A failed migration. The keys still exist here, and may also exist on the target."""
 
     code = "IOERR"
     definite = False
@@ -74,8 +74,8 @@ def _keys(argv: Argv) -> list[bytes]:
 @command("MIGRATE", arity=-6, flags="write dangerous movablekeys", keys=(3, 3, 1), key_finder=_keys, group="generic",
          since="2.6.0", scope="server", complexity="O(N) for N elements",
          syntax="host port key destination-db timeout [COPY] [REPLACE] [AUTH password | AUTH2 username password] [KEYS key [key ...]]",
-         summary="Move keys to a Redis or another cluster. Others are served meanwhile: if they change one, all stay here, "
-         "too, and the answer is an error. Not in transactions.")  # fmt: skip
+         summary="Move keys to Redis or another cluster without blocking other clients. If a key changes meanwhile, no key is "
+         "deleted here and an error is returned. Not allowed in transactions.")  # fmt: skip
 async def migrate(context: ServerContext, argv: Argv) -> Reply:
     options, database = _parse(argv), context.client.db
     timeout_ms = parse_int(argv[5])
@@ -103,7 +103,7 @@ async def migrate(context: ServerContext, argv: Argv) -> Reply:
 
 
 async def _remove(context: ServerContext, keys: list[bytes], since: int) -> None:
-    """The other server has them, so no error may say that nothing was done."""
+    """Delete the migrated keys. The target already has them, so no error may claim that nothing happened."""
     watches = tuple(Watched(context.client.db, key, since) for key in keys)
     try:
         if await _order(context, TXN, [[b"DEL", *keys]], watches) is not None:
@@ -117,7 +117,7 @@ async def _remove(context: ServerContext, keys: list[bytes], since: int) -> None
 
 
 async def _order(context: ServerContext, kind: int, commands: list[Argv], watches: tuple[Watched, ...] = ()) -> Any:
-    """The result in plain values, whether this node has made it or the leader has sent it."""
+    """Commit a group and return its result as plain values, whether it was computed here or forwarded by the leader."""
     group = Group(kind, context.client.db, len(commands), encode_commands(commands), watches)
     result: Reply = await completed(lambda done: context.node.forwarder.submit(GroupTicket(group, commands, 2, done)))
     (value,) = ReplyParser().feed(encode(result, 2))
@@ -137,7 +137,7 @@ async def _hand_over(
             raise TargetError(f"no TLS with the target (see tls_migrate): {explain(error)}") from None
         raise TargetError("error or timeout connecting to the client") from None
     try:
-        _check(await _converse(reader, writer, greeting, timeout_s))  # first: else keys go to another database
+        _check(await _converse(reader, writer, greeting, timeout_s))  # checked first, or the keys could land in the wrong database
         return await _converse(reader, writer, restores, timeout_s)
     except (OSError, ProtocolError):
         raise TargetError("error or timeout reading to target instance") from None

@@ -1,11 +1,12 @@
-"""SAVE, BGSAVE, BGREWRITEAOF, LASTSAVE; SYNC and COMPACT: snapshots and the log of this node.
+"""SAVE, BGSAVE, BGREWRITEAOF, LASTSAVE, SYNC and COMPACT: manage this node's snapshots and log.
 
-Nothing depends on the first four for durability: an acknowledged write is in the log of a majority already. A
-snapshot shortens the log, which is also all that an append-only file's rewrite would do. So BGSAVE and BGREWRITEAOF do
-the same here, one at a time, and answer as Redis does while one of them runs.
+Durability does not depend on the first four, because an acknowledged write is already in a majority of logs. A snapshot
+compacts the log, which is all that an AOF rewrite would do. BGSAVE and BGREWRITEAOF therefore do the same work, one at
+a time, and reply as Redis does while one of them is running.
 
-SYNC and COMPACT are kvlite's words. Redis' SYNC asks for a copy of all data. It is meant by who said REPLCONF before, as
-Redis and ``redis-cli --rdb`` do, or CLUSTER NODES, as ``redis-cli --cluster backup`` does.
+SYNC and COMPACT come from kvlite. In Redis, SYNC requests a full copy of the data. It has that meaning here if the
+client first sent REPLCONF (as Redis and ``redis-cli --rdb`` do) or CLUSTER NODES (as ``redis-cli --cluster backup``
+does).
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _OTHER_CHILD: Final = (
 )
 
 
-# ---------------------------------------------------------------- Redis' words
+# ---------------------------------------------------------------- Redis commands
 @command("SAVE", arity=1, flags=_FLAGS + " no_multi", group="server", since="1.0.0", scope="server",
          summary="Write a snapshot of this node and wait for it.", complexity=_COMPLEXITY)  # fmt: skip
 async def save(context: ServerContext, _argv: Argv) -> Reply:
@@ -43,7 +44,7 @@ async def save(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("BGSAVE", arity=-1, flags=_FLAGS, group="server", since="1.0.0", scope="server", syntax="[SCHEDULE]",
-         summary="Start to write a snapshot of this node.")  # fmt: skip
+         summary="Start writing a snapshot of this node.")  # fmt: skip
 def bgsave(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 2 or (len(argv) == 2 and argv[1].upper() != b"SCHEDULE"):
         raise CommandError("syntax error")
@@ -57,7 +58,7 @@ def bgsave(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("BGREWRITEAOF", arity=1, flags=_FLAGS, group="server", since="1.0.0", scope="server",
-         summary="Start to write a snapshot of this node, which lets its log be shortened.")  # fmt: skip
+         summary="Start writing a snapshot of this node, so that its log can be compacted.")  # fmt: skip
 def bgrewriteaof(context: ServerContext, _argv: Argv) -> Reply:
     under_way = context.node.saves.under_way
     if under_way == "rewrite":
@@ -70,17 +71,17 @@ def bgrewriteaof(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("LASTSAVE", arity=1, flags="loading stale fast dangerous", group="server", since="1.0.0", scope="server",
-         summary="When this node last wrote or received a snapshot, seconds since the epoch; its start if it did not since.")  # fmt: skip
+         summary="Return the Unix time when this node last wrote or received a snapshot, or else its start time.")  # fmt: skip
 def lastsave(context: ServerContext, _argv: Argv) -> Reply:
     return last_save_s(context.node)
 
 
 def last_save_s(node: Node) -> int:
-    """As LASTSAVE answers it."""
+    """Return the Unix time that LASTSAVE reports."""
     return node.saves.last_s or node.saves.begun_s
 
 
-# ---------------------------------------------------------------- kvlite's words
+# ---------------------------------------------------------------- kvlite commands
 def _on_all(argv: Argv) -> bool:
     if len(argv) > 2 or (len(argv) == 2 and argv[1].upper() != b"ALL"):
         raise CommandError("syntax error")
@@ -88,7 +89,7 @@ def _on_all(argv: Argv) -> bool:
 
 
 async def _everywhere(node: Node, here: Awaitable[Reply], there: Callable[[str], Awaitable[Reply]]) -> Reply:
-    """What each member answers, by its id; an error where one did not do it."""
+    """Run an operation on every member, and return each member's result or error by node id."""
     status = node.replicator.status()
     works = {status.node_id: here} | {peer: there(peer) for peer in status.peers}
     answers = await asyncio.gather(*map(_answer, works.values()))
@@ -103,10 +104,10 @@ async def _answer(work: Awaitable[Reply]) -> Reply:
 
 
 @command("SYNC", arity=-1, flags="admin noscript no_multi", group="raft", since="raftkv 0.1.0", scope="server",
-         syntax="[ALL]", summary="Sync the log of this node, or of all members; how far it is on disk then. To a Redis server, or redis-cli --rdb, "
-         "what PSYNC answers.")  # fmt: skip
+         syntax="[ALL]", summary="Fsync the log of this node, or of all members, and return the synced index. For a Redis replica or redis-cli --rdb, "
+         "it acts like PSYNC.")  # fmt: skip
 async def sync(context: ServerContext, argv: Argv) -> Reply:
-    """The log index up to which a power cut can take nothing; with ALL a map of them by member."""
+    """Return the log index up to which entries survive a power failure. With ALL, return a map by member."""
     node = context.node
     if len(argv) == 1 and (context.client.replica is not None or context.client.manages):
         return await send_copy(context)
@@ -118,19 +119,18 @@ async def sync(context: ServerContext, argv: Argv) -> Reply:
 
 async def _compacted(start: Callable[[Callable[[Compacted | None, RaftKVError | None], None]], None]) -> Reply:
     done = await completed(start)
-    assert done is not None  # without an error there is an outcome
+    assert done is not None  # there is always a result when there is no error
     return {b"index": done.index, b"first_index": done.first_index, b"freed_bytes": done.freed_bytes}
 
 
 @command("COMPACT", arity=-1, flags="admin noscript no_multi", group="raft", since="raftkv 0.1.0", scope="server",
-         syntax="[ALL]", summary="Write a snapshot of this node, or of all members, and cut what it covers off the log.",
+         syntax="[ALL]", summary="Write a snapshot of this node, or of all members, and truncate the log entries it covers.",
          complexity=_COMPLEXITY)  # fmt: skip
 async def compact(context: ServerContext, argv: Argv) -> Reply:
-    """Index that the snapshot covers, first entry still in the log, bytes of the log that were freed; with ALL by
-    member.
+    """Return the snapshot's index, the first remaining log index and the bytes freed. With ALL, return a map by member.
 
-    What a live follower lacks stays in the log of the leader. A segment of the log is freed as a whole, and the newest
-    one never.
+    The leader keeps entries that a live follower still needs. Only whole log segments are freed, and never the newest
+    one.
     """
     node = context.node
     on_all = _on_all(argv)

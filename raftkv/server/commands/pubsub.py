@@ -1,4 +1,4 @@
-"""Channels: SUBSCRIBE and its relatives, PUBLISH, PUBSUB. They mean the whole cluster, whichever node is asked.
+"""Pub/sub commands: the SUBSCRIBE family, PUBLISH and PUBSUB. They cover the whole cluster, from any node.
 
 Source: https://redis.io/docs/latest/commands/?group=pubsub (7.0).
 """
@@ -22,7 +22,7 @@ _EACH: Final = "O(N) with N the number of names"
 
 
 def _declare(name: str, kind: Kind, since: str, what: str, word: str) -> None:
-    keys = (1, -1, 1) if kind == SHARD else (0, 0, 0)  # cluster clients find the slot by them
+    keys = (1, -1, 1) if kind == SHARD else (0, 0, 0)  # cluster clients compute the slot from these
 
     def subscribe(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
         return context.node.pubsub.subscribe(context.client, kind, argv[1:], wait=context.may_block)
@@ -32,11 +32,11 @@ def _declare(name: str, kind: Kind, since: str, what: str, word: str) -> None:
 
     command(
         f"{name}SUBSCRIBE", arity=-2, flags=_LISTEN, group="pubsub", since=since, scope="server", complexity=_EACH,
-        syntax=f"{word} [{word} ...]", summary=f"Get what is published to {what}, at any node.", keys=keys,
+        syntax=f"{word} [{word} ...]", summary=f"Subscribe to {what}, for messages published on any node.", keys=keys,
     )(subscribe)  # fmt: skip
     command(
         f"{name}UNSUBSCRIBE", arity=-1, flags=_LISTEN, group="pubsub", since=since, scope="server", complexity=_EACH,
-        syntax=f"[{word} [{word} ...]]", summary=f"End subscriptions to {what}; without names, all of them.", keys=keys,
+        syntax=f"[{word} [{word} ...]]", summary=f"Unsubscribe from {what}, or from all if none are given.", keys=keys,
     )(unsubscribe)  # fmt: skip
 
 
@@ -46,14 +46,14 @@ _declare("S", SHARD, "7.0.0", "these sharded channels", "shardchannel")
 
 
 @command("PUBLISH", arity=3, flags=_PUBLISH, group="pubsub", since="2.0.0", scope="server", syntax="channel message",
-         summary="Send a message to all who listen, at all nodes; how many that are.",
+         summary="Publish a message to subscribers on all nodes, and return the number of receivers.",
          complexity="O(N+M) with N the number of receivers and M that of patterns")  # fmt: skip
 def publish(context: ServerContext, argv: Argv) -> Reply:
     return context.node.pubsub.publish(CHANNEL, argv[1], argv[2], context.client.published_index)
 
 
 @command("SPUBLISH", arity=3, flags=_PUBLISH, group="pubsub", since="7.0.0", scope="server", syntax="shardchannel message", keys=(1, 1, 1),
-         summary="The same for a sharded channel.", complexity="O(N) with N the number of receivers")  # fmt: skip
+         summary="Publish a message to a sharded channel, and return the number of receivers.", complexity="O(N) with N the number of receivers")  # fmt: skip
 def spublish(context: ServerContext, argv: Argv) -> Reply:
     return context.node.pubsub.publish(SHARD, argv[1], argv[2], context.client.published_index)
 
@@ -68,33 +68,33 @@ def _clients(context: ServerContext, argv: Argv, kind: Kind) -> Reply:
 
 
 @command("PUBSUB CHANNELS", arity=-2, flags=_ASK, group="pubsub", since="2.8.0", scope="server", syntax="[pattern]",
-         summary="Channels that somebody listens to, in the whole cluster.",
+         summary="List the channels that have subscribers, across the whole cluster.",
          complexity="O(N) with N the number of channels")  # fmt: skip
 def pubsub_channels(context: ServerContext, argv: Argv) -> Reply:
     return _channels(context, argv, CHANNEL)
 
 
 @command("PUBSUB NUMSUB", arity=-2, flags=_ASK, group="pubsub", since="2.8.0", scope="server", complexity=_EACH,
-         syntax="[channel [channel ...]]", summary="How many clients listen to each of these channels.")  # fmt: skip
+         syntax="[channel [channel ...]]", summary="Count the subscribers of each channel.")  # fmt: skip
 def pubsub_numsub(context: ServerContext, argv: Argv) -> Reply:
     return _clients(context, argv, CHANNEL)
 
 
 @command("PUBSUB NUMPAT", arity=2, flags=_ASK, group="pubsub", since="2.8.0", scope="server",
-         summary="How many patterns clients listen to.")  # fmt: skip
+         summary="Count the subscribed patterns.")  # fmt: skip
 def pubsub_numpat(context: ServerContext, _argv: Argv) -> Reply:
     return len(context.node.pubsub.channels(PATTERN))
 
 
 @command("PUBSUB SHARDCHANNELS", arity=-2, flags=_ASK, group="pubsub", since="7.0.0", scope="server", syntax="[pattern]",
-         summary="Sharded channels that somebody listens to.", complexity="O(N) with N the number of channels")  # fmt: skip
+         summary="List the sharded channels that have subscribers.", complexity="O(N) with N the number of channels")  # fmt: skip
 def pubsub_shardchannels(context: ServerContext, argv: Argv) -> Reply:
     return _channels(context, argv, SHARD)
 
 
 @command("PUBSUB SHARDNUMSUB", arity=-2, flags=_ASK, group="pubsub", since="7.0.0", scope="server", complexity=_EACH,
          syntax="[shardchannel [shardchannel ...]]",
-         summary="How many clients listen to each of these sharded channels.")  # fmt: skip
+         summary="Count the subscribers of each sharded channel.")  # fmt: skip
 def pubsub_shardnumsub(context: ServerContext, argv: Argv) -> Reply:
     return _clients(context, argv, SHARD)
 

@@ -1,7 +1,8 @@
-"""RAFT.STATUS, RAFT.METRICS, RAFT.TOKEN, RAFT.SNAPSHOT: this replica, for which Redis has no word. Its group:
-:mod:`raftkv.server.commands.membership`.
+"""RAFT.STATUS, RAFT.METRICS, RAFT.TOKEN and RAFT.SNAPSHOT: commands about this replica that Redis has no equivalent
+for.
 
-Indices and terms are those of the Raft log (Ongaro, Ousterhout 2014, figure 2).
+Membership commands are in :mod:`raftkv.server.commands.membership`. Indexes and terms are those of the Raft log
+(Ongaro, Ousterhout 2014, figure 2).
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ _SINCE = "raftkv 0.1.0"
 
 
 @command("RAFT.STATUS", arity=-1, flags="loading stale", group="raft", since=_SINCE, scope="server", syntax="[field ...]",
-         summary="State of this replica, or only the fields that are named; the digest of its data (digest, digest_index) "
-         "only when it is named.",
+         summary="Return this replica's state, or only the named fields. The data digest (digest, digest_index) "
+         "is computed only when named.",
          complexity="O(1); with the digest O(N) with N the number of keys in slots that changed since the last one")  # fmt: skip
 def raft_status(context: ServerContext, argv: Argv) -> Reply:
     wanted = argv[1:]
     fields = _status_fields(context)
-    if not {b"digest", b"digest_index"}.isdisjoint(wanted):  # half a second at a million keys: only for who asks
+    if not {b"digest", b"digest_index"}.isdisjoint(wanted):  # takes 0.5 s per million keys, so only on request
         digest, fields[b"digest_index"] = context.node.machine.digest()
         fields[b"digest"] = digest.encode()
     unknown = next((name for name in wanted if name not in fields), None)
@@ -38,12 +39,12 @@ def raft_status(context: ServerContext, argv: Argv) -> Reply:
 
 
 def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
-    """Everything but the digest, which costs time."""
+    """Return all status fields except the digest, which is expensive."""
     node = context.node
     status = node.replicator.status()
     role, leader = status.role, status.leader_id
     if node.eventual is not None and context.client.db in node.eventual:
-        role, leader = "leader", status.node_id  # of this database every node is: clients may stay where they are
+        role, leader = "leader", status.node_id  # every node accepts writes for this database, so clients need not move
     return {
         b"node": status.node_id.encode(),
         b"cluster": status.cluster_id.encode(),
@@ -84,20 +85,20 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
 
 
 @command("RAFT.METRICS", arity=1, flags="loading stale", group="raft", since=_SINCE, scope="server",
-         summary="The metrics of this node, as /metrics gives them to Prometheus.",
+         summary="Return this node's metrics in the Prometheus format of /metrics.",
          complexity="O(N) with N the number of metrics")  # fmt: skip
 def raft_metrics(context: ServerContext, _argv: Argv) -> Reply:
     return text(context.node.metrics_text())
 
 
 @command("RAFT.TOKEN", arity=1, flags="noscript", group="raft", since=_SINCE, scope="server",
-         summary="A token for READ AT LEAST, at any node: it covers all that this connection was answered before.")  # fmt: skip
+         summary="Return a token for READ AT LEAST on any node. It covers every reply this connection has received.")  # fmt: skip
 async def raft_token(context: ServerContext, _argv: Argv) -> Reply:
     return await acknowledged_index(context.node)
 
 
 @command("RAFT.SNAPSHOT", arity=1, flags="admin noscript", group="raft", since=_SINCE, scope="server",
-         summary="Write a snapshot of this node now; answers the log index that it covers.",
+         summary="Write a snapshot of this node and return the log index that it covers.",
          complexity="O(N) with N the number of keys")  # fmt: skip
 async def raft_snapshot(context: ServerContext, _argv: Argv) -> Reply:
     return await completed(context.node.saves.begin_snapshot)

@@ -1,7 +1,7 @@
-"""REPLCONF, PSYNC: a Redis server that was told REPLICAOF, and tools that play one (``redis-cli --rdb``).
+"""REPLCONF and PSYNC, for a Redis server configured with REPLICAOF and for tools such as ``redis-cli --rdb``.
 
-They get the first copy, and then what changes (:mod:`raftkv.server.replicas`). Source of the conversation: replication.c
-of Redis 7.0.
+They receive a full copy and then a stream of changes (:mod:`raftkv.server.replicas`). The protocol follows
+replication.c of Redis 7.0.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftkv.server.context import ServerContext
 
 
 @command("REPLCONF", arity=-1, flags="admin noscript loading stale allow_busy", group="server", since="3.0.0", scope="server",
-         syntax="[option value ...]", summary="What a Redis server says of itself before it copies this node.")  # fmt: skip
+         syntax="[option value ...]", summary="Configure a Redis replica's connection before it replicates this node.")  # fmt: skip
 def replconf(context: ServerContext, argv: Argv) -> Reply:
     if not len(argv) % 2:
         raise CommandError("syntax error")
@@ -36,7 +36,7 @@ def replconf(context: ServerContext, argv: Argv) -> Reply:
                 pass
             case b"ack":
                 replica.offset = parse_int(value)
-                return Raw(b"")  # it expects no answer
+                return Raw(b"")  # ACK gets no reply
             case _:
                 raise CommandError(f"Unrecognized REPLCONF option: {option.decode('utf-8', 'replace')[:64]}")
     return OK
@@ -44,15 +44,15 @@ def replconf(context: ServerContext, argv: Argv) -> Reply:
 
 @command("PSYNC", arity=-3, flags="admin noscript no_async_loading no_multi", group="server", since="2.8.0", scope="server",
          syntax="replicationid offset", complexity="O(N) with N the number of keys",
-         summary="A Redis server gets a copy of all databases, and then what changes.")  # fmt: skip
+         summary="Send a Redis replica a copy of all databases, followed by a stream of changes.")  # fmt: skip
 async def psync(context: ServerContext, _argv: Argv) -> Reply:
-    """Always from the beginning: what changed while it was away is not kept."""
+    """Always start a full resynchronization, because no replication backlog is kept."""
     context.client.replica = context.client.replica or Replica()
     return await send_copy(context, announced=True)
 
 
 async def send_copy(context: ServerContext, *, announced: bool = False) -> Reply:
-    """Everything that is to be said is said while it goes on."""
+    """Stream the data to a Redis replica. The stream is written directly, so the command's own reply is empty."""
     context.client.replica = context.client.replica or Replica()
     await context.node.replicas.copy(context.client, announced=announced)
     return Raw(b"")

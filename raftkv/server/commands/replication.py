@@ -1,4 +1,4 @@
-"""ROLE, WAIT, WAITAOF: replication in the words of a Redis that has one master and its replicas.
+"""ROLE, WAIT and WAITAOF: Raft replication presented as a Redis master with replicas.
 
 Sources: https://redis.io/docs/latest/commands/role/, wait/, waitaof/ (7.2).
 """
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
     from raftkv.eventual.exchange import Exchange
 
 _WAIT_POLL_S: Final = 0.005
-"""How often WAIT looks again. A follower confirms within a heartbeat, which takes longer than this."""
+"""The polling interval of WAIT. It is shorter than the heartbeat interval, within which a follower acknowledges."""
 _ASK_AGAIN_S: Final = 0.1
-"""Pause before a member is asked again that gave no answer, and between two looks at who the members are."""
+"""The delay before retrying a member that did not reply, and between checks of the membership."""
 _NOT_NEGATIVE: Final = "value is out of range, must be positive"
 
 
 @command("ROLE", arity=1, flags="noscript loading stale fast dangerous", group="server", since="2.8.12", scope="server",
-         summary="master and its replicas on the leader; slave and where its master is on the others.")  # fmt: skip
+         summary="Return master and the replicas on the leader, or slave and the leader's address on other nodes.")  # fmt: skip
 def role(context: ServerContext, _argv: Argv) -> Reply:
     status = context.node.replicator.status()
     found = members(context.node)
@@ -51,11 +51,11 @@ def role(context: ServerContext, _argv: Argv) -> Reply:
 
 # ---------------------------------------------------------------- WAIT
 def followers_holding(status: ReplicationStatus, index: int) -> int:
-    """How many voters beside the leader are known to hold the log up to the committed ``index`` on disk.
+    """Return how many voting followers are known to have the log on disk up to the committed ``index``.
 
-    What is committed is on a majority, the leader among them: that much is known on any member. Of which voters, is in
-    doubt while a change of one of them is not committed: then it may be one follower less. The leader also knows how
-    far each follower is. A learner's copy does not count: no election would find it.
+    Every member knows that a committed entry is on a majority that includes the leader. During an uncommitted
+    membership change the set of voters is uncertain, so the bound may be one lower. The leader also knows each
+    follower's match index. Learners do not count, because an election would not find their copies.
     """
     by_commit = (status.voters - status.changing) // 2
     if status.role != "leader":
@@ -65,11 +65,11 @@ def followers_holding(status: ReplicationStatus, index: int) -> int:
 
 @command("WAIT", arity=3, flags="noscript", group="connection", since="3.0.0", scope="server",
          syntax="numreplicas timeout",
-         summary="How many followers, numreplicas at most, hold every write that was acknowledged before.")  # fmt: skip
+         summary="Wait until numreplicas followers hold all acknowledged writes, and return how many do (at most numreplicas).")  # fmt: skip
 def wait(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
-    """An acknowledged write is on a majority already: this waits only for followers beyond it.
+    """Wait only for followers beyond the majority that already holds every acknowledged write.
 
-    Unlike in Redis, asking for more followers than there are does not wait for ever: it answers how many there are.
+    Unlike in Redis, requesting more followers than exist does not block forever. It returns the number that exist.
     """
     wanted, timeout_ms = parse_int(argv[1]), read_timeout_ms(argv[2])
     eventual = context.node.eventual
@@ -94,7 +94,7 @@ async def _wait(node: Node, wanted: int, timeout_ms: int) -> Reply:
 
 
 async def _wait_eventual(node: Node, exchange: Exchange, wanted: int, timeout_ms: int) -> Reply:
-    """In an eventual database: how many other members have what was written there before."""
+    """WAIT for an eventual database: count the peers that have received this node's earlier writes."""
     position, deadline = exchange.feed.head, node.clock.monotonic() + timeout_ms / 1000
     exchange.ask(node.clock.monotonic())
     while True:
@@ -106,10 +106,10 @@ async def _wait_eventual(node: Node, exchange: Exchange, wanted: int, timeout_ms
 
 # ---------------------------------------------------------------- WAITAOF
 async def acknowledged_index(node: Node) -> int:
-    """A committed index that covers all that clients of this node were answered before; it is applied here.
+    """Return a committed index, applied on this node, that covers every reply this node has sent to its clients.
 
-    A write may have been applied at the leader only when its answer came: a read barrier covers that, too. Raises its
-    error.
+    A forwarded write may be applied only on the leader when its reply arrives, so this uses a read barrier. Raises the
+    barrier's error.
     """
     replicator = node.replicator
 
@@ -122,7 +122,7 @@ async def acknowledged_index(node: Node) -> int:
 
 
 async def synced_here(node: Node, index: int) -> int:
-    """Sync this node's log, which then has the committed entry ``index`` on disk. Returns how far it is synced."""
+    """Fsync this node's log through the committed entry ``index``, and return the synced index."""
 
     def start(done: Callable[[None, RaftKVError | None], None]) -> None:
         node.replicator.await_synced(index, lambda error: done(None, error))
@@ -132,14 +132,16 @@ async def synced_here(node: Node, index: int) -> int:
 
 
 async def synced_there(node: Node, peer: str, index: int) -> int:
-    """Have another member do the same; ``index`` once it has. Raises RaftKVError when it does not say so."""
+    """Ask a peer to fsync its log through ``index``, and return ``index``. Raises RaftKVError if it does not
+    confirm.
+    """
     await completed(partial(node.calls.ask, peer, "sync", index))
     return index
 
 
 @dataclass(slots=True)
 class _Synced:
-    """What is known to be on disk."""
+    """The members known to have fsynced the requested index."""
 
     here: bool = False
     there: set[str] = field(default_factory=set)
@@ -151,7 +153,7 @@ async def _sync_here(node: Node, index: int, reached: _Synced) -> None:
             await synced_here(node, index)
             reached.here = True
         except NodeStoppedError:
-            raise  # its disk fails: waiting is of no use
+            raise  # the disk has failed, so retrying is pointless
         except RaftKVError:
             await asyncio.sleep(_ASK_AGAIN_S)
 
@@ -166,7 +168,7 @@ async def _sync_there(node: Node, peer: str, index: int, reached: _Synced) -> No
 
 
 async def _sync_until(node: Node, wants_local: bool, wanted: int, reached: _Synced) -> None:
-    """Until this node (if ``wants_local``) and ``wanted`` other voters, or all there are, have synced."""
+    """Wait until this node (if ``wants_local``) and ``wanted`` other voters, or all of them if fewer, have fsynced."""
     index = await acknowledged_index(node)
     status = node.replicator.status()
     tasks: dict[str, asyncio.Task[None]] = {}
@@ -178,7 +180,7 @@ async def _sync_until(node: Node, wants_local: bool, wanted: int, reached: _Sync
             voters = {peer.node_id for peer in node.replicator.status().peers.values() if peer.voter}
             reached.there &= voters
             for gone in tasks.keys() - voters - {status.node_id}:
-                tasks.pop(gone).cancel()  # should it come back, it has to sync what it holds then
+                tasks.pop(gone).cancel()  # if it rejoins, it must fsync again
             if wants_local <= reached.here and len(reached.there) >= min(wanted, len(voters)):
                 return
             for peer in sorted(voters - tasks.keys()) if wanted else ():
@@ -186,7 +188,7 @@ async def _sync_until(node: Node, wants_local: bool, wanted: int, reached: _Sync
             pending = [task for task in tasks.values() if not task.done()]
             finished, _ = await asyncio.wait(pending, timeout=_ASK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
             for task in finished:
-                task.result()  # raises what it raised
+                task.result()  # re-raise any error
     finally:
         for task in tasks.values():
             task.cancel()
@@ -198,18 +200,20 @@ async def _waitaof(node: Node, wants_local: bool, wanted: int, timeout_ms: int) 
         async with asyncio.timeout(timeout_ms / 1000 or None):
             await _sync_until(node, wants_local, wanted, reached)
     except TimeoutError:
-        pass  # then the answer is less than was wanted
+        pass  # reply with the counts reached so far
     return [int(reached.here), len(reached.there)]
 
 
 @command("WAITAOF", arity=4, flags="noscript blocking", group="connection", since="7.2.0", scope="server",
          syntax="numlocal numreplicas timeout",
-         summary="Have all writes that were acknowledged before synced on this node, and on so many others.")  # fmt: skip
+         summary="Fsync all acknowledged writes on this node and on numreplicas other voters.")  # fmt: skip
 def waitaof(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
-    """[1 if this node has synced them, how many other voters have]: what a sync covers, whatever ``fsync`` says.
+    """Return [1 if this node has fsynced the writes, the number of other voters that have], under any ``fsync``
+    setting.
 
-    Unlike in Redis it causes the syncs instead of waiting for them, any member answers it for itself, and asking for
-    more members than there are does not wait for ever. In MULTI it asks nobody, and answers what is known.
+    Unlike in Redis, the command triggers the fsyncs instead of waiting for them, works on any member, and does not
+    block forever if more members are requested than exist. Inside MULTI it contacts no peers and returns what is
+    already known.
     """
     wants_local = parse_int(argv[1], "value is out of range, value must between 0 and 1", low=0, high=1) == 1
     wanted = parse_int(argv[2], _NOT_NEGATIVE, low=0)
@@ -217,5 +221,5 @@ def waitaof(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     if context.may_block:
         return blocked(context, _waitaof(context.node, wants_local, wanted, timeout_ms))
     status = context.node.replicator.status()
-    leads = status.role == "leader"  # elsewhere the write before may be known to the leader only
+    leads = status.role == "leader"  # on a follower, only the leader may know of the previous write
     return [int(leads and status.synced_index >= status.commit_index), 0]

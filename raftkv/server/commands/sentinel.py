@@ -1,8 +1,8 @@
-"""SENTINEL: clients that look for a master by name find the leader, on any member's ordinary port.
+"""SENTINEL: lets Sentinel clients discover the leader by master name, on any member's client port.
 
-Every voter is a Sentinel, the leader is the master of each name in MASTER_NAMES, the other voters are its replicas. A
-leader change is the failover, of which clients that listen to ``+switch-master`` are told. Learners are left out: they
-may lag, and elect nobody.
+Every voter acts as a Sentinel. The leader is the master for each name in MASTER_NAMES, and the other voters are its
+replicas. A leader change is a failover, published on ``+switch-master``. Learners are omitted, because they may lag and
+do not vote.
 
 Formats: https://redis.io/docs/latest/operate/oss_and_stack/management/sentinel/ and redis-py, which reads ``flags``,
 ``ip``, ``port`` and ``num-other-sentinels`` and skips a master that is ``s_down`` or ``o_down``.
@@ -24,11 +24,11 @@ from raftkv.server.context import Node, ServerContext
 from raftkv.server.pubsub import PubSub
 
 MASTER_NAMES: Final = (b"raftkv", b"mymaster")
-"""Names under which the leader is found: our own, and the one that every Sentinel example uses."""
+"""The master names that resolve to the leader: raftkv's own, and the one used in every Sentinel example."""
 
 
 def members(node: Node) -> list[Member]:
-    """The voters; a node that is none sees the others."""
+    """Return the voters, which exclude this node if it is not one."""
     return [one for one in topology.members(node) if one.voter]
 
 
@@ -46,12 +46,12 @@ def _quorum(member_count: int) -> int:
 
 
 def _heard_ms(member: Member) -> int:
-    """How long ago it was heard of, in ms; 0 of this node and of one that never was."""
+    """Return the milliseconds since the last contact with the member, or 0 for this node or if there was none."""
     return max(0, int(member.last_contact_s * 1000))
 
 
 def _flags(kind: str, member: Member) -> str:
-    """``slave``, or ``slave,s_down,disconnected`` of a member that this node cannot reach."""
+    """Return the Sentinel flags: ``kind`` alone, plus ``s_down`` and ``disconnected`` if the member is unreachable."""
     return kind if member.is_self or member.reachable else f"s_down,{kind},disconnected"
 
 
@@ -68,7 +68,7 @@ def _link_fields(member: Member) -> dict[str, object]:
 
 def _master_state(node: Node, name: bytes, found: list[Member]) -> Reply:
     head = leader(found)
-    # Until there is a leader, no member may be taken for the master: down for us, and for the quorum too.
+    # With no leader, report the master as subjectively and objectively down, so that clients use no member as master.
     flags = _flags("master", head) if head is not None else "s_down,o_down,master"
     return flat_text({
         "name": name.decode(),
@@ -90,21 +90,21 @@ def _master_state(node: Node, name: bytes, found: list[Member]) -> Reply:
 
 
 @command("SENTINEL MASTERS", arity=2, flags="admin", group="sentinel", since="2.8.4", scope="server",
-         summary="The leader, once under each name of a master.")  # fmt: skip
+         summary="List the leader once under each master name.")  # fmt: skip
 def sentinel_masters(context: ServerContext, _argv: Argv) -> Reply:
     found = members(context.node)
     return [_master_state(context.node, name, found) for name in MASTER_NAMES]
 
 
 @command("SENTINEL MASTER", arity=3, flags="admin", group="sentinel", since="2.8.4", scope="server", syntax="master-name",
-         summary="The leader, as the state of a master.")  # fmt: skip
+         summary="Return the leader's state as a Sentinel master.")  # fmt: skip
 def sentinel_master(context: ServerContext, argv: Argv) -> Reply:
     _require_known(argv[2])
     return _master_state(context.node, argv[2], members(context.node))
 
 
 @command("SENTINEL GET-MASTER-ADDR-BY-NAME", arity=3, flags="admin", group="sentinel", since="2.8.4", scope="server",
-         syntax="master-name", summary="Host and port of the leader; nil while none is known or for another name.")  # fmt: skip
+         syntax="master-name", summary="Return the leader's host and port, or nil if the leader or the name is unknown.")  # fmt: skip
 def sentinel_get_master_addr_by_name(context: ServerContext, argv: Argv) -> Reply:
     head = leader(members(context.node))
     if argv[2] not in MASTER_NAMES or head is None or not head.address:
@@ -141,12 +141,12 @@ def _replicas(context: ServerContext, argv: Argv) -> Reply:
 for _name, _since in (("REPLICAS", "5.0.0"), ("SLAVES", "2.8.4")):
     command(
         f"SENTINEL {_name}", arity=3, flags="admin", group="sentinel", since=_since, scope="server", syntax="master-name",
-        summary="The voters that do not lead.", complexity="O(N) with N the number of members",
+        summary="List the voters other than the leader.", complexity="O(N) with N the number of members",
     )(_replicas)  # fmt: skip
 
 
 @command("SENTINEL SENTINELS", arity=3, flags="admin", group="sentinel", since="2.8.4", scope="server",
-         syntax="master-name", summary="The other voters, each of which answers SENTINEL too.",
+         syntax="master-name", summary="List the other voters, each of which also acts as a Sentinel.",
          complexity="O(N) with N the number of members")  # fmt: skip
 def sentinel_sentinels(context: ServerContext, argv: Argv) -> Reply:
     _require_known(argv[2])
@@ -168,7 +168,7 @@ def sentinel_sentinels(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("SENTINEL CKQUORUM", arity=3, flags="admin", group="sentinel", since="3.0.0", scope="server",
-         syntax="master-name", summary="Whether this node reaches a majority of the voters.")  # fmt: skip
+         syntax="master-name", summary="Check whether this node can reach a majority of the voters.")  # fmt: skip
 def sentinel_ckquorum(context: ServerContext, argv: Argv) -> Reply:
     _require_known(argv[2])
     found = members(context.node)
@@ -182,13 +182,13 @@ def sentinel_ckquorum(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("SENTINEL MYID", arity=2, flags="admin", group="sentinel", since="6.2.0", scope="server",
-         summary="The 40 hex digits that name this node.")  # fmt: skip
+         summary="Return this node's 40-digit hex id.")  # fmt: skip
 def sentinel_myid(context: ServerContext, _argv: Argv) -> Reply:
     return cluster_name(context.node.replicator.status().node_id).encode()
 
 
 def tell_of_master(pubsub: PubSub, old: str, new: str) -> None:
-    """Tell the clients of this node that listen for it that another member leads: both as host:port."""
+    """Publish ``+switch-master`` to this node's subscribers. ``old`` and ``new`` are the leaders' host:port."""
     moved = " ".join(str(part) for address in (old, new) for part in split_address(address))
     for name in MASTER_NAMES:
         pubsub.deliver(CHANNEL, b"+switch-master", name + b" " + moved.encode())

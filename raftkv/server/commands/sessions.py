@@ -1,7 +1,7 @@
-"""RAFT.SESSION, RAFT.ONCE: exactly-once writes for clients that retry (raftkv's own does).
+"""RAFT.SESSION and RAFT.ONCE: exactly-once writes for clients that retry, such as raftkv's own client.
 
-The functions are run by the connection (:mod:`raftkv.server.connections.sessions`), because they replicate; declared here, so that the
-table is complete.
+The connection runs these commands (:mod:`raftkv.server.connections.sessions`), because they are replicated. They are
+declared here only so that the command table is complete.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ declare_help("RAFT.SESSION", "raft", "0.1.0")
 
 
 @command("RAFT.SESSION OPEN", arity=2, flags="write noscript fast", group="raft", since="0.1.0", scope="server",
-         summary="Open a client session in the replicated state; answers its id, 32 hex digits, or 64 for a user with limits.")  # fmt: skip
+         summary="Open a client session in the replicated state and return its id: 32 hex digits, or 64 for a restricted user.")  # fmt: skip
 def session_open(_context: ServerContext, _argv: Argv) -> Reply:
     raise InvariantError("RAFT.SESSION OPEN reached the command table; the connection runs it")
 
@@ -31,8 +31,8 @@ def session_run(_context: ServerContext, _argv: Argv) -> Reply:
 
 @command("RAFT.ONCE", arity=3, flags="write noscript", group="raft", since="0.1.0", scope="server",
          syntax="name fingerprint",
-         summary="EXEC, unless this user has given a transaction this name before: answers the log index, whether it is a "
-         "repetition, and the first attempt's replies.",
+         summary="Run EXEC unless this user already ran a transaction with this name. Returns the log index, whether this is a "
+         "retry, and the first attempt's replies.",
          complexity="Depends on the queued commands")  # fmt: skip
 def once(_context: ServerContext, _argv: Argv) -> Reply:
     raise InvariantError("RAFT.ONCE reached the command table; the connection runs it")

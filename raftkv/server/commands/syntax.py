@@ -1,4 +1,4 @@
-"""A command's syntax, one line of Redis' notation, as the nested arguments that COMMAND DOCS answers.
+"""Parses a command's one-line syntax, in Redis' notation, into the argument tree that COMMAND DOCS returns.
 
 The table declares ``key value [NX | XX] [EX seconds | KEEPTTL]``; redis-cli builds its hints from::
 
@@ -10,9 +10,9 @@ Grammar (upper-case words are tokens, others are values)::
     choice   = sequence { "|" sequence }
     sequence = { word | "[" choice "]" | "<" choice ">" | "..." }
 
-Three readings make the tree the one that Redis documents: a token takes the values after it in its sequence;
-``key [key ...]`` is one argument that may be repeated, and so is a group; a bracket with one element is that
-element, optional. Types are guessed from names: they change hints, never behaviour.
+Three rules make the tree match Redis' documentation: a token takes the values that follow it in its sequence;
+``key [key ...]`` is one repeatable argument, and likewise for a group; a bracket with one element is that element,
+made optional. Types are guessed from names, and affect only hints, never behaviour.
 Source: https://redis.io/docs/latest/commands/command-docs/.
 """
 
@@ -39,16 +39,16 @@ class Argument:
 
     name: str
     type: str
-    """string integer double key pattern unix-time pure-token oneof block."""
+    """One of string, integer, double, key, pattern, unix-time, pure-token, oneof and block."""
     token: str = ""
-    """The word that introduces it."""
+    """The keyword that introduces the argument."""
     optional: bool = False
     multiple: bool = False
     arguments: tuple[Argument, ...] = ()
 
 
 class _Reader:
-    """The words that are left to parse."""
+    """A cursor over the tokens of a syntax string."""
 
     def __init__(self, syntax: str) -> None:
         self._words = _WORDS.findall(syntax)
@@ -69,17 +69,17 @@ class _Reader:
 
 
 def parse_syntax(syntax: str) -> tuple[Argument, ...]:
-    """The arguments that ``syntax`` describes. Raises ValueError when brackets do not match."""
+    """Parse a syntax string into its arguments. Raises ValueError if the brackets do not match."""
     reader = _Reader(syntax)
     alternatives, _ = _choice(reader, syntax)
     if reader.peek():
-        msg = f"'{reader.peek()}' is too much in the syntax '{syntax}'"
+        msg = f"'{reader.peek()}' is unexpected in the syntax '{syntax}'"
         raise ValueError(msg)
     return alternatives[0] if len(alternatives) == 1 else (_one_of(alternatives),)
 
 
 def _choice(reader: _Reader, syntax: str) -> tuple[list[tuple[Argument, ...]], bool]:
-    """The alternatives up to a closing bracket, and whether the last one ended with ``...``."""
+    """Parse alternatives up to a closing bracket. Also return whether the last one ended with ``...``."""
     alternatives: list[tuple[Argument, ...]] = []
     while True:
         sequence, repeated = _sequence(reader, syntax)
@@ -111,7 +111,7 @@ def _sequence(reader: _Reader, syntax: str) -> tuple[tuple[Argument, ...], bool]
 
 
 def _append_optional(found: list[Argument], alternatives: list[tuple[Argument, ...]], *, repeated: bool) -> None:
-    """Add ``[...]``; when it repeats what stands before it (``key [key ...]``), mark that as repeatable instead."""
+    """Append an optional group. If it repeats the preceding arguments (``key [key ...]``), mark those as repeatable."""
     group = alternatives[0]
     if repeated and len(alternatives) == 1 and found and tuple(found[-len(group) :]) == group:
         del found[-len(group) :]
@@ -122,7 +122,7 @@ def _append_optional(found: list[Argument], alternatives: list[tuple[Argument, .
 
 
 def _with_tokens(found: list[Argument]) -> tuple[Argument, ...]:
-    """Give each bare token the values that follow it."""
+    """Attach to each bare token the values that follow it."""
     merged: list[Argument] = []
     at = 0
     while at < len(found):

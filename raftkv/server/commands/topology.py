@@ -1,17 +1,17 @@
-"""Who the members are, and which hash slots clients are told each of them serves.
+"""The cluster topology advertised to clients: the members, and the hash slots that each one serves.
 
-All slots belong to one Raft group: any member can serve any key, a follower by asking the leader. What is
-advertised is therefore a choice, and made for clients. The leader owns every slot and the others are its replicas:
-cluster clients go straight to it, and who asks every master for its keys sees each key once. While this node knows no
-leader that it can reach, it names itself, and keeps what it gets until there is one (but not with ``redirect = moved``,
-where followers serve no writes).
+All slots belong to one Raft group, and any member can serve any key (a follower forwards to the leader). The slot map
+is therefore chosen to suit clients. By default the leader owns every slot and its peers are replicas, so cluster
+clients connect straight to it, and a scan over all masters sees each key once. A node with no reachable leader
+advertises itself and holds requests until there is one, except with ``redirect = moved``, where followers accept no
+writes.
 
-With ``cluster_masters = all`` each voter is a master with an equal, contiguous range, and clients spread their
-connections over them. A member that this node cannot reach then owns no slots: its share goes to the others at once.
+With ``cluster_masters = all``, each voter is a master with an equal, contiguous slot range, and clients spread their
+connections across them. The slots of an unreachable member are immediately reassigned to the rest.
 
-For a moment two nodes may tell different maps. That is harmless, because no member ever refuses a key for its slot. A
-learner owns none, which may lag behind, nor does a node that is no member or has stopped: whoever asks that one for a
-map has to ask another.
+Two nodes may briefly advertise different maps. That is harmless, because no member rejects a key for its slot. Learners
+own no slots because they may lag. Neither does a node that has halted or is not a member, so its clients must get the
+map from another node.
 """
 
 from __future__ import annotations
@@ -28,41 +28,41 @@ from raftkv.store.slots import SLOTS
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One member, this node included, as this node sees it."""
+    """A cluster member, possibly this node, as seen from this node."""
 
     node_id: str
     cluster_name: str
-    """40 hex digits derived from the node id: what Redis Cluster calls the id of a node."""
+    """The Redis Cluster node id: 40 hex digits derived from the raftkv node id."""
     address: str
-    """host:port for clients; empty while unknown."""
+    """The host:port for clients, or empty while unknown."""
     peer_address: str
     is_self: bool
     voter: bool
-    """False for a learner, which serves clients only for as long as it must."""
+    """False for a learner, which clients are not directed to."""
     leads: bool
     reachable: bool
-    """Connected to this node, and its address is known; of this node: it serves."""
+    """Whether the member is connected and its address is known. For this node, whether it is serving."""
     last_contact_s: float
-    """Seconds since it was heard of; 0 of this node, -1 if never."""
+    """Seconds since the last message from the member: 0 for this node, -1 if there was none."""
     offset: int
-    """Highest log index known to be there; 0 if this node does not know, because it does not lead."""
+    """The highest log index that the member is known to have. 0 if unknown because this node is not the leader."""
     master: bool = False
-    """Shown as one; the others are replicas."""
+    """Whether the member is advertised as a master rather than a replica."""
     slots: range = range(0)
 
     @property
     def host(self) -> str:
-        """Host for clients."""
+        """The host that clients connect to."""
         return host_port(self.address)[0]
 
     @property
     def port(self) -> int:
-        """Port for clients; 0 while unknown."""
+        """The port that clients connect to, or 0 while unknown."""
         return host_port(self.address)[1]
 
 
 def cluster_name(node_id: str) -> str:
-    """The same 40 hex digits on every node and after every restart."""
+    """Derive the 40-digit Redis Cluster id of a node. It is the same on every node and across restarts."""
     return sha1(node_id.encode(), usedforsecurity=False).hexdigest()
 
 
@@ -89,7 +89,7 @@ def _unassigned(node: Node, status: ReplicationStatus) -> list[Member]:
 
 
 def members(node: Node) -> list[Member]:
-    """All members by node id, and this node even if it is none, each with the slots that are advertised for it."""
+    """Return the members with their advertised slots, sorted by node id. This node is included even if not a member."""
     found = _unassigned(node, node.replicator.status())
     masters = _masters(found, node.settings)
     owners = [one.node_id for one in found if one.reachable and one.node_id in masters]
@@ -108,5 +108,5 @@ def _masters(found: list[Member], settings: Settings) -> set[str]:
 
 
 def leader(found: list[Member]) -> Member | None:
-    """The leader among members, if this node knows of one."""
+    """Return the leader among the members, or None if this node knows no leader."""
     return next((member for member in found if member.leads), None)

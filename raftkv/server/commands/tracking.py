@@ -58,7 +58,7 @@ def _check(options: Caching, known: list[bytes]) -> None:
 
 @command("CLIENT TRACKING", arity=-3, flags=_OWN, group="connection", since="6.0.0", scope="server",
          syntax="<ON | OFF> [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
-         summary="Be told when keys change that this connection has read. With NOLOOP also of its own changes.")  # fmt: skip
+         summary="Send invalidations when keys that this connection has read change. Its own changes are reported even with NOLOOP.")  # fmt: skip
 def client_tracking(context: ServerContext, argv: Argv) -> Reply:
     client = context.client
     options = _options(argv[3:], context.node.clients)
@@ -71,7 +71,7 @@ def client_tracking(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("CLIENT CACHING", arity=3, flags=_OWN, group="connection", since="6.0.0", scope="server", syntax="<YES | NO>",
-         summary="Whether what the next command reads will be kept, where that is chosen (OPTIN, OPTOUT).")  # fmt: skip
+         summary="In OPTIN or OPTOUT mode, choose whether the keys that the next command reads are tracked.")  # fmt: skip
 def client_caching(context: ServerContext, argv: Argv) -> Reply:
     options, word = context.client.tracking, argv[2].upper()
     if options is None or not (options.opt_in or options.opt_out):
@@ -89,14 +89,14 @@ def client_caching(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command("CLIENT GETREDIR", arity=2, flags=_OWN, group="connection", since="6.0.0", scope="server",
-         summary="Which connection is told of changes: 0, this one; -1, none.")  # fmt: skip
+         summary="Return the id of the connection that receives invalidations: 0 for this one, -1 if tracking is off.")  # fmt: skip
 def client_getredir(context: ServerContext, _argv: Argv) -> Reply:
     options = context.client.tracking
     return -1 if options is None else options.redirect
 
 
 @command("CLIENT TRACKINGINFO", arity=2, flags=_OWN, group="connection", since="6.2.0", scope="server",
-         summary="How client-side caching is switched on for this connection.")  # fmt: skip
+         summary="Return this connection's client-side caching options.")  # fmt: skip
 def client_trackinginfo(context: ServerContext, _argv: Argv) -> Reply:
     options = context.client.tracking
     if options is None:

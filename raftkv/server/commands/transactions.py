@@ -1,7 +1,7 @@
-"""MULTI, EXEC, DISCARD, WATCH, UNWATCH: declared here, so that the table is complete.
+"""MULTI, EXEC, DISCARD, WATCH and UNWATCH, declared here so that the command table is complete.
 
-What only changes the state of the connection is done here. Queueing, EXEC (one log entry) and WATCH (which
-needs the index of a linearizable read) are the connection's: it never calls their functions past the checks.
+This module handles only what changes connection state. The connection itself handles queueing, EXEC (one log entry) and
+WATCH (which needs the index of a linearizable read), and calls those commands' functions only for their error checks.
 Source: https://redis.io/docs/latest/develop/interact/transactions/.
 """
 
@@ -17,7 +17,7 @@ _FLAGS = "noscript loading stale fast allow_busy"
 
 
 @command("MULTI", arity=1, flags=_FLAGS, group="transactions", since="1.2.0", scope="server",
-         summary="Queue what follows until EXEC.")  # fmt: skip
+         summary="Start a transaction: queue the following commands until EXEC.")  # fmt: skip
 def multi(context: ServerContext, _argv: Argv) -> Reply:
     client = context.client
     if client.transaction is not None:
@@ -28,7 +28,7 @@ def multi(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("DISCARD", arity=1, flags=_FLAGS, group="transactions", since="2.0.0", scope="server",
-         summary="Forget the queued commands and all watches.", complexity="O(N) with N the number of queued commands")  # fmt: skip
+         summary="Discard the queued commands and unwatch all keys.", complexity="O(N) with N the number of queued commands")  # fmt: skip
 def discard(context: ServerContext, _argv: Argv) -> Reply:
     if context.client.transaction is None:
         raise CommandError("DISCARD without MULTI")
@@ -46,7 +46,7 @@ def exec_(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("WATCH", arity=-2, flags=_FLAGS, group="transactions", since="2.2.0", scope="server", keys=(1, -1, 1),
-         syntax="key [key ...]", summary="Let the next EXEC fail if one of the keys changes before it is applied.",
+         syntax="key [key ...]", summary="Make the next EXEC fail if one of the keys changes before it is applied.",
          complexity="O(N) with N the number of keys")  # fmt: skip
 def watch(context: ServerContext, _argv: Argv) -> Reply:
     if context.client.transaction is not None:
@@ -55,7 +55,7 @@ def watch(context: ServerContext, _argv: Argv) -> Reply:
 
 
 @command("UNWATCH", arity=1, flags=_FLAGS, group="transactions", since="2.2.0", scope="server",
-         summary="Forget all watches of this connection.")  # fmt: skip
+         summary="Unwatch all keys of this connection.")  # fmt: skip
 def unwatch(context: ServerContext, _argv: Argv) -> Reply:
     context.client.watches.clear()
     return OK

@@ -1,4 +1,4 @@
-"""HTTP for machines that watch the node."""
+"""The HTTP monitoring endpoints: health, readiness and Prometheus metrics."""
 
 from raftkv.server.http.app import make_app, make_starting_app
 from raftkv.server.http.exposition import metrics_text
