@@ -1,6 +1,6 @@
-"""Faults, histories of what clients saw, and the judge of those histories.
+"""Jepsen-style testing: fault injection, operation histories and checkers.
 
-``workload`` drives real clients and records them with ``history``; ``checker`` judges what they recorded. ``disk`` is a
-file system in memory that fails, on which ``sim`` (whole groups) and ``matrix`` (every file operation) run production
-code. ``power`` cuts the power of real processes.
+``workloads`` drives real clients and records their operations with ``history``; ``checkers`` verifies the recorded
+history. ``disk`` is an in-memory file system with fault injection, on which ``sim`` (whole clusters) and ``matrix`` (a
+fault at every file operation) run production code. ``power`` simulates power failures of real processes.
 """

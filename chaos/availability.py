@@ -1,4 +1,4 @@
-"""How long nobody was served: what a history says about the time without an acknowledged write."""
+"""Measures downtime in a history: the periods in which no write was acknowledged."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _READS: Final = frozenset({"read", "observe"})
 
 @dataclass(frozen=True, slots=True)
 class Tally:
-    """What a history says about one kind of client or about all."""
+    """The number of writes by outcome: ``ok``, ``fail`` and ``info``."""
 
     acknowledged: int
     refused: int
@@ -22,18 +22,18 @@ class Tally:
 
     @classmethod
     def of(cls, operations: Sequence[Operation]) -> Tally:
-        """Counts writes."""
+        """Count the writes among ``operations``."""
         writes = [one.outcome for one in operations if one.action not in _READS]
         return cls(writes.count("ok"), writes.count("fail"), writes.count("info"))
 
 
 def acknowledgements(operations: Sequence[Operation]) -> list[float]:
-    """The moments at which writes were acknowledged, in order."""
+    """Return the times at which writes were acknowledged, in ascending order."""
     return sorted(one.completed for one in operations if one.outcome == "ok" and one.action not in _READS)
 
 
 def first_acknowledged_s(operations: Sequence[Operation], since: float) -> float:
-    """Seconds from ``since`` to the end of the first acknowledged write that began after it."""
+    """Return the seconds from ``since`` until a write that was invoked after it was first acknowledged."""
     ends = [
         one.completed for one in operations if one.outcome == "ok" and one.action not in _READS and one.invoked >= since
     ]
@@ -41,11 +41,11 @@ def first_acknowledged_s(operations: Sequence[Operation], since: float) -> float
 
 
 def longest_gap_s(operations: Sequence[Operation], since: float, until: float) -> float:
-    """The longest time between two acknowledged writes, of all clients, between two moments."""
+    """Return the longest period between ``since`` and ``until`` in which no write was acknowledged."""
     return longest_between(acknowledgements(operations), since, until)
 
 
 def longest_between(moments: Sequence[float], since: float, until: float) -> float:
-    """The longest time between two of these moments, or a border."""
+    """Return the longest gap between consecutive ``times``, counting ``since`` and ``until`` as endpoints."""
     inside = [since, *(one for one in moments if since <= one <= until), until]
     return max(later - earlier for earlier, later in itertools.pairwise(inside))

@@ -1,32 +1,33 @@
-"""Judges a history: is there one order of its operations that explains every reply (linearizability)?
+"""Linearizability checker: searches for a total order of a history's operations that explains every reply.
 
-The order must respect time: an operation takes effect once, between its invocation and its end. Keys are independent
-(linearizability is local: Herlihy, Wing 1990, theorem 1), so each is judged by itself. An operation that failed for
-certain takes no part: whoever saw its effect has no explanation. One of unknown outcome may have taken effect at any
-time after its invocation, or never.
+The order must respect real time: an operation takes effect once, between its invocation and its completion.
+Linearizability is local (Herlihy and Wing 1990, theorem 1), so each key is checked separately. A failed operation
+(``fail``) is excluded, so observing its effect is a violation. An indeterminate operation (``info``) may take effect at
+any time after its invocation, or never.
 
-Method
-    Wing and Gong's search (1993) with Lowe's memory of configurations (2017), in the order of time: a configuration is
-    (state, which of the operations under way have taken effect). An invocation adds an operation that is under way; the
-    end of one keeps the configurations in which it has taken effect, which may first need others to. None left is the
-    verdict *not linearizable*, with the operation that cannot be explained.
+The algorithm is Wing and Gong's search (1993) with Lowe's memoization of configurations (2017), run in time order. A
+configuration is a model state and the set of pending operations that have taken effect. An invocation adds a pending
+operation. A completion keeps only the configurations in which that operation has taken effect, possibly after other
+pending operations. If none is left, the history is not linearizable, and that operation is reported.
 
-What keeps it small
-    * a read that matches takes effect as soon as it can: it changes nothing;
-    * of unknown operations with the same action and argument, only the first may be the next: they are interchangeable;
-    * of two configurations that differ only in that one has used more unknown operations, the other is enough;
-    * an unknown write whose value nobody read is left out: an order with it is also one without it;
-    * lists: every read must be a beginning of the longest one, which gives each value its place; with places known the
-      state is a length, and there is next to nothing to search (if a value is appended twice, the state is the list);
-    * counters that are only added to: replies give the order in the same way.
+These rules prune the search:
+
+- A read that matches the state takes effect as early as possible, since it changes nothing.
+- Indeterminate operations with the same action and argument are interchangeable, so only the first is tried.
+- Of two configurations that differ only in that one has used more indeterminate operations, the other is sufficient.
+- An indeterminate write whose value was never read is omitted: a valid order with it is also valid without it.
+- For lists, every read must be a prefix of the longest read, which gives each value its position. The state is then
+  just a length, and almost no search is needed. If a value is appended twice, the state is the whole list.
+- For counters that are only incremented, the replies determine the order in the same way.
 
 tests/unit/test_checker_oracle.py compares these rules with a brute-force search.
 
-A value that expires has a time from which it may be gone, and one from which it must be (EARLY_S and LATE_S say what
-clocks that differ may do). Between the two the search tries both; a value that was seen gone has no way back.
+A value with a TTL has a time from which it may have expired and a time from which it must have expired (EARLY_S and
+LATE_S allow for clock skew). Between the two, the search tries both cases. A value that was observed as expired cannot
+reappear.
 
-Caveat: a register that many processes write at the same time has exponentially many configurations. At
-CONFIGURATIONS_MAX the key is *undecided*, which is no acquittal: use more keys.
+Caveat: a register with many concurrent writers has exponentially many configurations. At CONFIGURATIONS_MAX the result
+for the key is unknown, which does not mean valid. Use more keys in that case.
 """
 
 from __future__ import annotations
@@ -42,41 +43,41 @@ from chaos.history import NEVER, Operation
 from chaos.signatures import SIGNATURES, frozen, mismatch
 
 CONFIGURATIONS_MAX: Final = 200_000
-"""Configurations looked at to explain one reply; beyond that the key is undecided."""
+"""The maximum number of configurations explored for one completion. Beyond it, the result for the key is unknown."""
 _COMPARISONS: Final = 100
-"""So many cost as much as to look at one."""
+"""The number of set comparisons that cost as much as exploring one configuration."""
 _ELEMENTS: Final = 10
 """A state with this many elements counts as one more configuration, which bounds the memory of a search over lists."""
 OUT_OF_TIME: Final = "the time limit was reached"
 
 EARLY_S: Final = 0.25
-"""A value may be gone so much before its time to live is over: as the clocks of two leaders."""
+"""How many seconds early a value may expire, because the clocks of two leaders can differ."""
 LATE_S: Final = 10.0
-"""It may be there so much longer: without a leader, time does not pass."""
+"""How many seconds late a value may expire, because the cluster's clock does not advance without a leader."""
 
 _IMPOSSIBLE: Final = object()
 Step: TypeAlias = Callable[[Any], Any]
-"""The state after the operation, or _IMPOSSIBLE where its reply contradicts the state."""
+"""Returns the state after an operation, or _IMPOSSIBLE if the operation's reply contradicts the state."""
 
 
 class _Life(NamedTuple):
-    """A value that expires."""
+    """A value with a TTL."""
 
     value: Hashable
     earliest: float
-    """When it may be gone,"""
+    """The time from which the value may have expired."""
     latest: float
-    """and until when it may be there."""
+    """The time from which the value must have expired."""
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """Why a key's history has no explanation."""
+    """An anomaly that makes the history of a key invalid."""
 
     key: str
     reason: str
     operations: tuple[Operation, ...] = ()
-    """The witnesses, if there are particular ones."""
+    """The operations that demonstrate the anomaly, if specific ones do."""
 
     def __str__(self) -> str:
         return "\n    ".join([f"{self.key}: {self.reason}", *map(str, self.operations)])
@@ -84,7 +85,7 @@ class Violation:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The judgement of a whole history."""
+    """The result of checking a whole history."""
 
     operations: int
     keys: int
@@ -94,14 +95,14 @@ class Verdict:
 
     @property
     def linearizable(self) -> bool:
-        """There is something to check, every key was checked, and none has a violation."""
+        """Whether the history is non-empty, every key was checked, and no key has a violation."""
         return self.operations > 0 and not self.violations and not self.undecided
 
     def __str__(self) -> str:
         head = f"{self.operations} operations on {self.keys} keys: "
         if self.linearizable:
             return head + "linearizable"
-        lines = [*map(str, self.violations), *(f"{key}: undecided" for key in self.undecided)]
+        lines = [*map(str, self.violations), *(f"{key}: unknown" for key in self.undecided)]
         return "\n".join([head + "NOT shown to be linearizable", *lines])
 
 
@@ -111,17 +112,17 @@ class UndecidedError(Exception):
 
 @dataclass(slots=True)
 class _Task:
-    """An operation as the search sees it."""
+    """An operation together with its transition function in the model."""
 
     operation: Operation
     step: Step
     alike: Hashable = None
-    """If set, unknown operations with the same value here are interchangeable although their arguments differ."""
+    """If set, indeterminate operations with the same value here are interchangeable although their arguments differ."""
     reads: bool = False
 
 
 def _group(task: _Task) -> Hashable:
-    """Unknown operations of one group have the same effect on every state, so their order does not matter."""
+    """Return a key that is equal for indeterminate operations with the same effect, whose order does not matter."""
     one = task.operation
     if task.alike is not None:
         return task.alike
@@ -130,7 +131,7 @@ def _group(task: _Task) -> Hashable:
 
 
 def check(operations: Iterable[Operation]) -> Verdict:
-    """Judge a history. Raises ValueError when a key is used as two kinds of thing."""
+    """Check a history for linearizability. Raise ValueError if a key is used with two different models."""
     operations = list(operations)
     by_key: defaultdict[str, list[Operation]] = defaultdict(list)
     for one in operations:
@@ -197,7 +198,9 @@ def check_key(key: str, history: Sequence[Operation], until: float = NEVER) -> l
 
 
 def check_sequence(key: str, history: Sequence[Operation], initial: Sequence[Any], until: float) -> list[Violation]:
-    """Check a list or a queue with its whole content as the state: slow, but it assumes nothing about the values."""
+    """Check a list or a queue with its whole content as the state. This is slow but assumes nothing about the
+    values.
+    """
     tasks = [
         _sequence_task(one)
         for one in history
@@ -239,7 +242,7 @@ def _register_tasks(history: Sequence[Operation]) -> list[_Task]:
 
 
 def _sequence_task(one: Operation) -> _Task:
-    """The state is a tuple of the elements."""
+    """Build the task of a list or queue operation, for a state that is a tuple of the elements."""
     known, argument, result = one.outcome == "ok", frozen(one.argument), frozen(one.result)
     if one.action == "read":
         return _Task(one, _expect(result), reads=True)
@@ -253,7 +256,11 @@ def _sequence_task(one: Operation) -> _Task:
 
 
 def _expiring_task(one: Operation) -> _Task:
-    """The state is None or a :class:`_Life`. The search expires it; no operation can find it after its latest time."""
+    """Build the task of an operation on a value with a TTL.
+
+    The state is None or an :class:`_ExpiringValue`. The search expires the value; no operation can observe it after its
+    latest expiry time.
+    """
     if one.action == "read":
         wanted = frozen(one.result)
         return _Task(
@@ -272,7 +279,7 @@ def _expiring_task(one: Operation) -> _Task:
             return _IMPOSSIBLE
         found = state
         if one.action == "keep" and found is not None and found.earliest == NEVER:
-            found = None  # PERSIST has nothing to do for what lives for ever, and says so
+            found = None  # PERSIST returns 0 for a key without a TTL
         if one.outcome == "ok" and one.result != (found is not None):
             return _IMPOSSIBLE
         return state if found is None else _Life(found.value if value is None else frozen(value), earliest, latest)
@@ -281,7 +288,7 @@ def _expiring_task(one: Operation) -> _Task:
 
 
 def _overdue(state: _Life | None, one: Operation) -> bool:
-    """Whether the value must have expired before the operation began."""
+    """Return whether the value must have expired before the operation was invoked."""
     return state is not None and one.invoked > state.latest
 
 
@@ -301,7 +308,7 @@ def _counter_task(one: Operation) -> _Task:
 def _list_tasks(
     key: str, history: Sequence[Operation], took_part: Sequence[Operation]
 ) -> tuple[list[Violation], list[_Task]]:
-    """Tasks whose state is the list's length, once every value has its place; or why it cannot have one."""
+    """Return the violations that the reads show directly, and tasks for a state that is the length of the list."""
     reads = [one for one in took_part if one.action == "read"]
     longest = max(reads, key=lambda one: len(one.result), default=None)
     order = [] if longest is None else [frozen(value) for value in longest.result]
@@ -324,20 +331,20 @@ def _list_tasks(
                 found.append(Violation(key, reason, (one, longest)))
             at = length
         elif one.outcome == "info" and at is None and not needed_beyond:
-            continue  # nothing shows it, and nothing follows that would need it
+            continue  # the value was never read, and no later append depends on it
         tasks.append(_Task(one, _beyond(len(order)), alike="unread") if at is None else _Task(one, _move(at - 1, at)))
     return found, tasks
 
 
 def _needed_beyond(history: Sequence[Operation], length: int) -> bool:
-    """Whether some append was acknowledged at a place that no read reached."""
+    """Return whether an append was acknowledged at a position beyond the longest read."""
     return any(one.action == "append" and one.outcome == "ok" and (one.result or 0) > length for one in history)
 
 
 def _strange_values(
     key: str, history: Sequence[Operation], order: Sequence[Hashable], longest: Operation | None
 ) -> list[Violation]:
-    """Values that were read twice, or that nobody can have appended."""
+    """Report values that were read twice, were never appended, or whose append failed."""
     if longest is None:
         return []
     found = []
@@ -374,11 +381,11 @@ def _beyond(length: int) -> Step:
 
 # ---------------------------------------------------------------- search
 _Configuration: TypeAlias = tuple[Any, int]
-"""State, and a bit for each operation under way that has taken effect."""
+"""A model state, and a bit set of the pending operations that have taken effect."""
 
 
 class _UnderWay:
-    """The operations between invocation and end. Each has a bit as long as it is here."""
+    """The operations that have been invoked but not completed. Each is assigned a bit while it is pending."""
 
     def __init__(self) -> None:
         self._free: list[int] = []
@@ -389,7 +396,7 @@ class _UnderWay:
         self.unknown: defaultdict[Hashable, list[tuple[int, _Task]]] = defaultdict(list)
 
     def add(self, task: _Task) -> int:
-        """Put it under way; its bit."""
+        """Add an invoked operation and return its bit."""
         if self._free:
             bit = heapq.heappop(self._free)
         else:
@@ -405,13 +412,13 @@ class _UnderWay:
         return bit
 
     def remove(self, bit: int) -> None:
-        """It has ended."""
+        """Remove a completed operation and free its bit."""
         self.reads.pop(bit, None)
         self.known.pop(bit, None)
         heapq.heappush(self._free, bit)
 
     def successors(self, configuration: _Configuration) -> list[_Configuration]:
-        """What one more operation taking effect can lead to."""
+        """Return the configurations that result when one more pending operation takes effect."""
         state, done = configuration
         for bit, task in self.reads.items():
             if not done & bit and task.step(state) is not _IMPOSSIBLE:
@@ -428,16 +435,16 @@ class _UnderWay:
 
 
 def _search(tasks: Sequence[_Task], initial: Any, until: float) -> Operation | None:
-    """The first operation, in the order of their ends, that no configuration explains; None if all are explained.
+    """Return the first operation, in completion order, that cannot be linearized, or None if all can.
 
-    Raises UndecidedError beyond CONFIGURATIONS_MAX or ``until``.
+    Raise UndecidedError beyond CONFIGURATIONS_MAX or ``until``.
     """
     events: list[tuple[float, int, int]] = []
     for number, task in enumerate(tasks):
         events.append((task.operation.invoked, 0, number))
         if task.operation.completed != NEVER:
             events.append((task.operation.completed, 1, number))
-    events.sort()  # at the same instant invocations come first: nothing is held against the store that may be chance
+    events.sort()  # on ties invocations come first, so that equal timestamps count as concurrent
     under_way = _UnderWay()
     bits: dict[int, int] = {}
     configurations: set[_Configuration] = {(initial, 0)}
@@ -455,15 +462,17 @@ def _search(tasks: Sequence[_Task], initial: Any, until: float) -> Operation | N
 def _having(
     configurations: set[_Configuration], under_way: _UnderWay, bit: int, now: float, until: float
 ) -> set[_Configuration]:
-    """The configurations, and those that follow from them until ``now``, in which ``bit`` has taken effect; without the
-    bit.
+    """Return the configurations reachable by ``now`` in which operation ``bit`` has taken effect, with that bit
+    cleared.
     """
     kept: set[_Configuration] = set()
     spent: defaultdict[_Configuration, list[int]] = defaultdict(list)
-    """With which unknown operations the rest of a configuration was reached."""
+    """For each configuration without its indeterminate bits, the sets of indeterminate operations that reached it."""
     unknown, looks = under_way.unknown_bits, 0
     waiting: defaultdict[int, list[_Configuration]] = defaultdict(list)
-    """By how many of those they have used: the thrifty ones come first."""
+    """The configurations to explore, by number of indeterminate operations used. The smallest number is
+    explored first.
+    """
     for one in configurations:
         waiting[(one[1] & unknown).bit_count()].append(one)
     while waiting:

@@ -1,8 +1,9 @@
-"""Two kinds of client for whoever wants to know what a cluster answers while somebody breaks it.
+"""The two clients that chaos tests use to record how a cluster behaves under faults.
 
-redis-py on any node, which goes to the next node when one does not answer and never repeats a command; and raftkv's own,
-which repeats writes until they are answered, each exactly once. Both say of every error whether the operation certainly did
-not happen (RefusedError) or nobody knows (DoubtError); anything else is a finding.
+:class:`RedisPyClient` connects to any node, moves to the next node when one does not reply, and never retries a
+command. :class:`RaftKVClient` retries each write until it gets a reply, with exactly-once semantics. Both classify
+errors as a definite failure (``RefusedError``) or an indeterminate result (``IndeterminateError``). Any other error is
+unexpected and is reported.
 """
 
 from __future__ import annotations
@@ -24,58 +25,60 @@ from raftkv.errors import RaftKVError
 
 REDIS_TIMEOUT_S: Final = 3.0
 PATIENT_TIMEOUT_S: Final = 15.0
-"""Longer than a node takes to time a request out, so that the node's own answer is seen."""
+"""Longer than a node's request timeout, so that the client receives the node's own error reply."""
 DEADLINE_S: Final = 120.0
-"""Of raftkv's own client for one operation, all its repetitions included: a busy machine is slow to start nodes again."""
+"""The deadline of raftkv's client for one operation, including retries. A busy machine is slow to restart nodes."""
 
 _REFUSALS: Final = ("CLUSTERDOWN", "TRYAGAIN", "MOVED", "LOADING", "NOSPACE")
 _DOUBTS: Final = ("UNKNOWN", "MISCONF")
 
 CHANGED: Final = "Watched variable changed."
-"""What redis-py says when EXEC has done nothing, because a watched key had changed."""
+"""The redis-py error message for an EXEC that was aborted because a watched key changed."""
 
 Words: TypeAlias = Sequence[str]
 
 
 class RefusedError(Exception):
-    """The operation certainly did not happen."""
+    """The operation definitely did not happen (``fail`` in the history)."""
 
 
 class DoubtError(Exception):
-    """Nobody knows whether the operation happened."""
+    """The operation may or may not have happened (``info`` in the history)."""
 
 
 class Doubt(NamedTuple):
-    """An unknown outcome that a plain client met."""
+    """An operation of a redis-py client whose outcome is unknown."""
 
     address: str
-    """Of the node that it was connected to."""
+    """The address of the node that the client was connected to."""
     disconnected: bool
-    """The connection broke, as opposed to an ``UNKNOWN`` reply or a timeout."""
+    """Whether the connection broke, as opposed to an ``UNKNOWN`` reply or a timeout."""
     error: str
 
 
 class Client(Protocol):
-    """One thing at a time."""
+    """A synchronous client that runs one operation at a time."""
 
     def connect(self) -> None:
-        """Find a node that answers, so that what fails afterwards was sent. Raises RefusedError."""
+        """Connect to a responsive node before an operation is recorded. Raise RefusedError if the load stops first."""
         ...
 
     def call(self, *words: str) -> Any:
-        """The reply to a command."""
+        """Send a command and return its reply."""
         ...
 
     def batch(self, commands: Sequence[Words], *, atomic: bool) -> list[Any]:
-        """The replies to commands that are sent together. Errors of single ones are among them, unless they are ``atomic``:
-        one transaction.
+        """Send commands as a pipeline, or as one transaction if ``atomic``, and return their replies.
+
+        In a pipeline, the errors of individual commands are returned among the replies. In a transaction they are
+        raised.
         """
         ...
 
     def change(self, key: str, decide: Callable[[str | None], Sequence[Words]]) -> bool:
-        """Look at the string at ``key``, and do what ``decide`` says unless the key has changed since (WATCH).
+        """WATCH and read the string at ``key``, then run the commands that ``decide`` returns in a transaction.
 
-        Whether that was done; False also when there was nothing to do.
+        Return whether the transaction committed. The result is also False if ``decide`` returns no commands.
         """
         ...
 
@@ -83,7 +86,7 @@ class Client(Protocol):
 
 
 class PlainClient:
-    """redis-py on one node after the other."""
+    """A redis-py client that connects to the nodes in round-robin order and never retries a command."""
 
     def __init__(
         self,
@@ -130,14 +133,14 @@ class PlainClient:
     def call(self, *words: str) -> Any:
         connection = self._connected()
         with self._told():
-            return connection.execute_command(*words)  # type: ignore[no-untyped-call]  # redis-py's own
+            return connection.execute_command(*words)  # type: ignore[no-untyped-call]  # redis-py is untyped here
 
     def batch(self, commands: Sequence[Words], *, atomic: bool) -> list[Any]:
         connection = self._connected()
         with self._told():
             pipeline = connection.pipeline(transaction=atomic)
             for words in commands:
-                pipeline.execute_command(*words)  # type: ignore[no-untyped-call]  # redis-py's own
+                pipeline.execute_command(*words)  # type: ignore[no-untyped-call]  # redis-py is untyped here
             replies = pipeline.execute(raise_on_error=atomic)
         return [self._judge(one) if isinstance(one, Exception) else one for one in replies]
 
@@ -146,7 +149,7 @@ class PlainClient:
         sent = False
         try:
             with self._told(), connection.pipeline() as pipeline:
-                pipeline.watch(key)  # type: ignore[no-untyped-call]  # redis-py's own
+                pipeline.watch(key)  # type: ignore[no-untyped-call]  # redis-py is untyped here
                 found: Any = pipeline.execute_command("GET", key)  # type: ignore[no-untyped-call]  # likewise
                 commands = decide(text_of(found))
                 if not commands:
@@ -160,7 +163,7 @@ class PlainClient:
         except redis.exceptions.WatchError as error:
             if str(error) == CHANGED:
                 return False
-            self.close()  # redis-py says the same when it loses the connection, though EXEC may have been done
+            self.close()  # redis-py also raises WatchError on a lost connection, when EXEC may have run
             if not sent:
                 raise RefusedError(str(error)) from error
             raise self._doubt(str(error), disconnected="Timeout" not in str(error)) from error
@@ -172,7 +175,7 @@ class PlainClient:
 
     @contextmanager
     def _told(self) -> Iterator[None]:
-        """Says of redis-py's errors what is known."""
+        """Translate redis-py errors into definite failures and indeterminate results."""
         try:
             yield
         except (redis.exceptions.RedisError, OSError) as error:
@@ -182,18 +185,18 @@ class PlainClient:
             raise verdict from error
 
     def _judge(self, error: Exception) -> Exception:
-        """RefusedError, DoubtError, or the error itself. After some of them another node is asked next."""
+        """Return a RefusedError, an IndeterminateError or the error itself. Disconnect if the node is unusable."""
         if isinstance(error, redis.exceptions.ConnectionError | redis.exceptions.TimeoutError | OSError):
             self.close()
             timed_out = isinstance(error, redis.exceptions.TimeoutError | TimeoutError)
             return self._doubt(repr(error), disconnected=not timed_out)
-        if isinstance(error, redis.exceptions.ClusterDownError):  # it knows no leader, or is no member any more
+        if isinstance(error, redis.exceptions.ClusterDownError):  # the node has no leader, or was removed
             self.close()
             return RefusedError(repr(error))
         if isinstance(error, redis.exceptions.TryAgainError):
             return RefusedError(repr(error))
         code = _code_of(str(error))
-        if code == "MISCONF":  # it has stopped, and answers nothing else any more
+        if code == "MISCONF":  # the node has halted and replies only with this error
             self.close()
         if code in _DOUBTS:
             return self._doubt(str(error), disconnected=False)
@@ -206,7 +209,7 @@ class PlainClient:
 
 
 class OwnClient:
-    """raftkv's client: a connection of its own to the leader, one session."""
+    """raftkv's own client, with one connection to the leader and one session."""
 
     def __init__(self, addresses: Sequence[str], *, database: int = 0, password: str = "", user: str = "") -> None:
         self._client = RaftKV(
@@ -220,7 +223,7 @@ class OwnClient:
         )
 
     def connect(self) -> None:
-        """It finds its way by itself."""
+        """Do nothing: this client finds the leader by itself."""
 
     def call(self, *words: str) -> Any:
         with _told():
@@ -254,7 +257,7 @@ class OwnClient:
 
 @contextmanager
 def _told() -> Iterator[None]:
-    """Says of the errors of raftkv's client what is known."""
+    """Translate errors of raftkv's client into definite failures and indeterminate results."""
     try:
         yield
     except RaftKVError as error:
@@ -271,10 +274,10 @@ def _judged(error: RaftKVError) -> Exception:
 
 
 def _code_of(text: str) -> str:
-    """The first word of an error; redis-py puts its own before that of a command in a pipeline."""
+    """Return the code of an error message, skipping the prefix that redis-py adds for a command in a pipeline."""
     return text.rpartition(") of pipeline caused error: ")[2].partition(" ")[0]
 
 
 def text_of(reply: Any) -> str | None:
-    """A string's reply as text."""
+    """Decode a string reply to text. A nil reply stays None."""
     return None if reply is None else str(reply, "utf-8", "replace") if isinstance(reply, bytes) else str(reply)

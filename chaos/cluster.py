@@ -1,6 +1,8 @@
-"""Real clusters on this machine: one ``raftkv server`` process a node, which can be killed, stopped, paused and healed.
+"""Runs a real cluster on this machine, with one ``raftkv server`` process per node that can be killed, stopped, paused
+and restarted.
 
-Nodes are counted from 0. Waiting is always for a condition, with a deadline: AssertionError says what did not come.
+Nodes are identified by their index, starting at 0. Every wait is for a condition and has a deadline; on a timeout, an
+AssertionError names the condition.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from raftkv.cli.connection import Connection
 from raftkv.cli.topology import Member, log_tail, server_command, spawn
 
 TOLERANT: Final = {"RAFTKV_ELECTION_TIMEOUT_MS": "800", "RAFTKV_HEARTBEAT_MS": "80"}
-"""A busy machine with two cores is late now and then; that shall not start an election."""
+"""Relaxed timeouts, so that scheduling delays on a busy two-core machine do not trigger an election."""
 STOP_WITHIN_S: Final = 20.0
 POLL_S: Final = 0.03
 LOG_LINES_SHOWN: Final = 40
@@ -28,7 +30,7 @@ T = TypeVar("T")
 
 
 def wait_until(condition: Callable[[], T | None], what: str, within_s: float = 30.0) -> T:
-    """The first true value of ``condition``. Raises AssertionError when there is none in time."""
+    """Poll ``condition`` and return its first truthy value. Raise AssertionError on a timeout."""
     deadline = time.monotonic() + within_s
     while True:
         value = condition()
@@ -40,29 +42,37 @@ def wait_until(condition: Callable[[], T | None], what: str, within_s: float = 3
 
 
 class Cluster:
-    """Processes on this machine. ``settings`` are names of the settings table, for every node."""
+    """A cluster of local processes. ``settings`` are server settings that apply to every node."""
 
     wait_until = staticmethod(wait_until)
 
     def __init__(self, members: Sequence[Member], spares: int = 0, **settings: object) -> None:
-        """``spares`` of the ``members``, the last ones, are places for nodes that join later (:meth:`join`)."""
+        """Prepare the cluster. The last ``spares`` of the ``members`` are reserved for nodes that
+        :meth:`join` later.
+        """
         nodes = len(members) - spares
         self.members = list(members)
         self.founders = self.members[:nodes]
         self.absent = set(range(nodes, nodes + spares))
-        """Places that are no members: not there yet, or removed. Whatever concerns all nodes leaves them out."""
+        """The nodes that are not members because they have not joined or were removed. Cluster-wide operations skip
+        them.
+        """
         self.words: dict[int, list[str]] = {}
-        """Further words that a node is started with, from now on."""
+        """Additional command-line arguments per node, used at every later start."""
         self.variables: dict[int, dict[str, str]] = {}
-        """Further environment variables, likewise."""
+        """Additional environment variables per node, used at every later start."""
         self.patches: dict[int, str] = {}
-        """Python that runs before a node, likewise: a planted bug, or a fault, needs no hook in the product."""
+        """Python code per node that runs before the server starts. It injects a bug or fault without a hook in the
+        product.
+        """
         self.env = TOLERANT | {f"RAFTKV_{name.upper()}": str(value) for name, value in settings.items()}
         self.password = str(settings.get("requirepass", ""))
         self.processes: list[subprocess.Popen[bytes] | None] = [None] * len(self.members)
         self.paused: set[int] = set()
         self.may_diverge = False
-        """A replica was made to diverge. Otherwise :meth:`wait_converged` fails for one, also after its repair."""
+        """Set by tests that make a replica diverge. Otherwise :meth:`wait_converged` fails even for a repaired
+        divergence.
+        """
 
     # ------------------------------------------------------------------ addresses
     @property
@@ -83,7 +93,7 @@ class Cluster:
 
     @property
     def running(self) -> list[int]:
-        """Members whose process is there and not paused."""
+        """The members whose process is alive and not paused."""
         return [
             place
             for place, process in enumerate(self.processes)
@@ -92,7 +102,7 @@ class Cluster:
 
     # ------------------------------------------------------------------ processes
     def start(self, place: int) -> None:
-        """Start a node that is down; :meth:`wait_ready` waits until it serves."""
+        """Start a node that is down. Use :meth:`wait_ready` to wait until it serves requests."""
         process = self.processes[place]
         assert process is None or process.poll() is not None, f"node {place} runs"
         words = self.words.get(place, [])
@@ -103,14 +113,14 @@ class Cluster:
             self.processes[place] = spawn(self.members[place], founders, words, env=self.environment(place))
 
     def join(self, place: int) -> None:
-        """Start a node that is not there yet. It waits until it is added."""
+        """Start a spare node with ``--join``. The node then waits to be added to the cluster."""
         status = wait_until(lambda: self.status(self.running[0]), "the id of the cluster")
         self.words[place] = ["--join", "--cluster-id", status["cluster"]]
         self.absent.discard(place)
         self.start(place)
 
     def start_patched(self, place: int, patch: str) -> None:
-        """Start a node that is down, this time with ``patch`` (see :attr:`patches`)."""
+        """Start a node that is down, applying ``patch`` for this start only (see :attr:`patches`)."""
         usual = self.patches.pop(place, "")
         self.patches[place] = patch
         self.start(place)
@@ -130,7 +140,7 @@ class Cluster:
             )  # fmt: skip
 
     def environment(self, place: int) -> dict[str, str]:
-        """What a node finds in its environment beside this process's own."""
+        """Return the environment variables that a node gets in addition to those of this process."""
         return self.env | self.variables.get(place, {})
 
     def start_all(self) -> None:
@@ -139,7 +149,7 @@ class Cluster:
                 self.start(place)
 
     def kill(self, *places: int) -> None:
-        """SIGKILL, to all of them before the first is waited for."""
+        """Send SIGKILL to all the given nodes at once, then wait for them to exit."""
         for place in places:
             self._process(place).kill()
         for place in places:
@@ -147,13 +157,13 @@ class Cluster:
             self.paused.discard(place)
 
     def stop(self, place: int) -> int:
-        """SIGTERM; the exit code (0 is a clean stop)."""
+        """Send SIGTERM to a node and return its exit code, which is 0 for a clean shutdown."""
         process = self._process(place)
         process.terminate()
         return process.wait(STOP_WITHIN_S)
 
     def pause(self, place: int) -> None:
-        """SIGSTOP: the process is there and answers nothing."""
+        """Freeze a node with SIGSTOP."""
         self._process(place).send_signal(signal.SIGSTOP)
         self.paused.add(place)
 
@@ -162,14 +172,14 @@ class Cluster:
         self.paused.discard(place)
 
     def heal(self) -> None:
-        """Every node up, none paused, all serving."""
+        """Resume paused nodes, restart stopped ones, and wait until all serve requests."""
         for place in sorted(self.paused):
             self.resume(place)
         self.start_all()
         self.wait_ready()
 
     def close(self) -> None:
-        """End every process: SIGTERM, then SIGKILL."""
+        """Terminate every process with SIGTERM, or with SIGKILL after a timeout."""
         living = [process for process in self.processes if process is not None and process.poll() is None]
         for process in living:
             process.send_signal(signal.SIGCONT)
@@ -188,17 +198,19 @@ class Cluster:
 
     # ---------------------------------------------------------------------- state
     def connect(self, place: int, timeout_s: float = 10.0) -> Connection:
-        """A plain RESP connection to a node; close it, or use it as a context manager."""
+        """Open a RESP connection to a node. The caller closes it or uses it as a context manager."""
         connection = Connection(*self.members[place].client, timeout_s=timeout_s)
         connection.greet(password=self.password)
         return connection
 
     def status(self, place: int, *fields: str) -> dict[str, str] | None:
-        """RAFT.STATUS (of ``fields``) as text; None while the node does not answer."""
+        """Return a node's RAFT.STATUS, or only the given ``fields``, as text. Return None if the node does
+        not reply.
+        """
         return probe.status(self.members[place].client, *fields, password=self.password)
 
     def leader(self, within_s: float = 30.0) -> int:
-        """A running node that leads and serves a linearizable read; waits for one."""
+        """Wait for a leader that serves a linearizable read, and return its index."""
 
         def found() -> tuple[int] | None:
             places = self.running
@@ -211,12 +223,14 @@ class Cluster:
         return wait_until(found, "a leader that serves", within_s)[0]
 
     def follower(self) -> int:
-        """A running node that does not lead."""
+        """Return the index of a running node that is not the leader."""
         leader = self.leader()
         return next(place for place in self.running if place != leader)
 
     def wait_ready(self, within_s: float = 60.0) -> None:
-        """Until a leader serves, every running node answers a linearizable read and has applied what is committed."""
+        """Wait until there is a leader and every running node serves linearizable reads and has applied all committed
+        entries.
+        """
         deadline = time.monotonic() + within_s
 
         def ready() -> bool:
@@ -233,17 +247,19 @@ class Cluster:
         )
 
     def applied(self, place: int) -> int:
-        """The node's applied index; -1 while it does not answer."""
+        """Return a node's applied index, or -1 if the node does not reply."""
         return int((self.status(place) or {}).get("applied_index", "-1"))
 
     def assert_alive(self) -> None:
-        """Fail when a process ended that nobody stopped."""
+        """Raise AssertionError if a process has exited with an error."""
         for place, process in enumerate(self.processes):
             if process is not None and (process.poll() or 0) > 0:
                 raise AssertionError(f"node {place} ended with exit code {process.returncode}:\n{self.log(place)}")
 
     def wait_converged(self, within_s: float = 30.0) -> str:
-        """Until all running nodes have applied the same entries; their digest, which must be one."""
+        """Wait until all running nodes have applied the same entries, assert that their digests match, and return the
+        digest.
+        """
 
         def same() -> list[dict[str, str]] | None:
             wanted = ("applied_index", "commit_index", "digest")

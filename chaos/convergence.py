@@ -1,4 +1,6 @@
-"""Checks counters, sets and strings of eventual databases: the final reads agree, and the writes explain them."""
+"""Checks counters, sets and strings of eventual databases: the final reads must agree and be consistent with the
+writes.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ _SUM_BITS_MAX: Final = 10_000_000
 def final_reads(history: Sequence[Operation]) -> list[Operation]:
     """Return the last read of each process that read after all writes.
 
-    Raises UndecidedError if there is none, or if one of them failed: that node may hold anything.
+    Raise UndecidedError if there is no such read, or if one of them failed, because that node's state is then unknown.
     """
     writes = [one for one in history if one.action != "read" and one.outcome != "fail"]
     quiet = max((one.invoked if one.completed == NEVER else one.completed for one in writes), default=-NEVER)
@@ -59,7 +61,9 @@ def _unwritten(
 
 
 def check_tally(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
-    """The final value is the sum of all acknowledged increments and of some unknown ones."""
+    """Check a counter: its final value is the sum of all acknowledged increments and a subset of the indeterminate
+    ones.
+    """
     adds = [one for one in history if one.action == "add"]
     last = final_reads(history)
     for read in _reads(history):  # an earlier read may be stale, but it cannot show what was never added
@@ -99,7 +103,9 @@ def _is_subset_sum(target: int, amounts: Sequence[int]) -> bool:
 
 
 def check_cart(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
-    """An observed-remove set: a remove cancels the adds that its node had seen, and replies 0 if there were none."""
+    """Check an observed-remove set: a remove cancels the adds that its node had seen, and replies 0 if there
+    were none.
+    """
     added, removed = _by_value(history, "add"), _by_value(history, "remove")
     for read in _reads(history):
         yield from _unwritten(key, read, read.result, added, "added")
@@ -126,7 +132,9 @@ def check_cart(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
 
 
 def check_latest(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
-    """The final value is one that was written. Which one wins depends on the nodes' clocks."""
+    """Check a last-writer-wins register: its final value must have been written. The winner depends on the nodes'
+    clocks.
+    """
     written = _by_value(history, "write")
     for read in _reads(history):
         if read.result is not None:

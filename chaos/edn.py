@@ -30,14 +30,14 @@ _CONSTANTS: Final = {"nil": None, "true": True, "false": False}
 _INTEGER: Final = re.compile(r"([+-]?[0-9]+)N?")
 _DECIMAL: Final = re.compile(r"([+-]?[0-9]+(?:\.[0-9]*)?(?:[eE][+-]?[0-9]+)?)M?")
 _CACHED_MAX: Final = 10_000
-"""Atoms and fields that are remembered. Most of a history is the same few keywords and small numbers."""
+"""The maximum number of cached atoms and fields. Most of a history is the same few keywords and small numbers."""
 _FIELD_CACHED_MAX: Final = 40
-"""Characters of a field that is remembered."""
+"""The maximum length of a cached field, in characters."""
 _SIMPLE_MAP: Final = re.compile(r" *+(?:#[a-z][\w.]*+)?\{(:[^\n;\\]*)\} *+\n")
 """A line that begins and ends like a map, without comments and escapes."""
 _MISSING: Final = object()
 _DISCARD: Final = object()
-"""Stands among the items of a collection for ``#_``, which drops the next one."""
+"""Marks a ``#_`` among the items of a collection, which discards the next item."""
 
 
 class Keyword(str):
@@ -62,9 +62,9 @@ class Set(list[Any]):
 
 
 class _Fields(dict[str, tuple[Any, Any]]):
-    """Key and value for the text of a field, such as ``:type :ok``. Raises ValueError for any other text.
+    """Maps the text of a field, such as ``:type :ok``, to its key and value. Raises ValueError for any other text.
 
-    Jepsen writes one map per line, with commas between its fields. Looking fields up is several times faster than parsing.
+    Jepsen writes one map per line, with commas between its fields. A cache lookup is several times faster than parsing.
     """
 
     def __init__(self, atoms: dict[str, Any]) -> None:

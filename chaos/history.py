@@ -1,16 +1,16 @@
-"""What clients asked and what they were told, as JSON lines: the evidence that the checker judges.
+"""Records and loads histories: the invocations and completions of client operations, which the checkers verify.
 
-One line an event, in the order in which it was recorded:
+A history is stored as JSON lines, one event per line, in the order of recording:
 
     {"time": 1.25, "process": 3, "type": "invoke", "model": "list", "action": "append", "key": "l1", "value": 17}
     {"time": 1.27, "process": 3, "type": "ok", "model": "list", "action": "append", "key": "l1", "value": 42}
 
-``value`` is the argument in an ``invoke`` and the reply in an ``ok``. As in Jepsen, ``fail`` says that the operation
-certainly did not happen and ``info`` that nobody knows; both carry the reason in ``value``. An invocation without an
-end (the client died with it) counts as ``info``.
+``value`` is the argument in an ``invoke`` and the reply in an ``ok``. As in Jepsen, ``fail`` means that the operation
+definitely did not happen and ``info`` that its outcome is indeterminate; both carry the reason in ``value``. An
+invocation without a completion, for example because the client crashed, counts as ``info``.
 
-A process is a client that does one thing at a time. ``time`` is in seconds of a clock that never goes back, the same
-for all processes of a history.
+A process is a client that runs one operation at a time. ``time`` is in seconds on a monotonic clock that all processes
+of a history share.
 """
 
 from __future__ import annotations
@@ -53,45 +53,54 @@ Action: TypeAlias = Literal[
     "read", "write", "change", "add", "remove", "append", "replace", "prolong", "keep", "push", "pop", "transfer", "enter",
     "leave", "take", "drain", "prepend", "clear", "observe", "expire", "persist",
 ]  # fmt: skip
-"""register: read, write(value), change([old, new]) -> whether it was the old one. counter: read, add(amount) -> new value.
-list: read, append(value) -> new length. set: read, add(value). queue: push(value), pop -> value, drain -> values; read.
+"""The actions of each model, as ``action(argument) -> result``:
 
-expiring, a register with a time to live: read, write([value, ms]), and what works only while there is a value, and says
-whether there was: replace([value, ms]), prolong(ms), keep, which lets it live for ever. 0 ms: for ever, too.
+- register: read, write(value), change([old, new]) -> whether the compare-and-set succeeded.
+- counter: read, add(amount) -> new value.
+- list: read, append(value) -> new length.
+- set: read, add(value).
+- queue: read, push(value), pop -> value, drain -> values.
+- expiring (a register with a TTL, where 0 ms means none): read, write([value, ms]). replace([value, ms]), prolong(ms)
+  and keep (PERSIST) act only on an existing value and return whether they did.
+- bank: read -> balances, transfer([from, to, amount]).
+- ids: take -> number.
+- fenced (a list of fencing tokens): read, enter(token) -> whether the write was accepted, leave.
+- block (many keys written in one transaction): read -> the value, or a list if the keys differ; write(value).
 
-bank: read -> balances, transfer([from, to, amount]). ids: take -> number. fenced, a list of tokens: read, enter(token) ->
-whether it was let in; leave. block, many keys that are written together: read -> the value, or several; write(value).
+The models of eventual databases are read on each node at the end of the test:
 
-Of eventual databases, read when all is over, on each node: tally: add(amount). cart: add(value), remove(value). latest:
-write(value)."""
+- tally (a counter): add(amount).
+- cart (an observed-remove set): add(value), remove(value).
+- latest (a last-writer-wins register): write(value).
+"""
 Outcome: TypeAlias = Literal["ok", "fail", "info"]
 
 EVENTS_MAX: Final = 4_000_000
-"""Events of one history in memory; recording one more raises OverflowError."""
+"""The maximum number of events in memory. Recording more raises OverflowError."""
 _FIELDS: Final = ("time", "process", "type", "model", "action", "key", "value")
 EVENT_TYPES: Final = ("invoke", "ok", "fail", "info")
 _TIME_MAX: Final = 1e300
 NEVER: Final = math.inf
-"""When an operation of unknown outcome ended: it may take effect at any later time."""
+"""The completion time of an indeterminate operation, which may take effect at any time after its invocation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One operation from its invocation to its end."""
+    """An invocation paired with its completion."""
 
     process: int
     model: Model
     action: Action
     key: str
     argument: Any
-    """What was written, added or appended; None for a read."""
+    """The value that was written, added or appended; None for a read."""
     outcome: Outcome
     result: Any
     """The reply if ``outcome`` is ok, else the reason as text."""
     invoked: float
-    """Seconds."""
+    """The invocation time in seconds."""
     completed: float
-    """Seconds; NEVER when the outcome is unknown."""
+    """The completion time in seconds, or NEVER if the outcome is indeterminate."""
 
     def __str__(self) -> str:
         asked = self.action if self.argument is None else f"{self.action} {self.argument!r}"
@@ -100,7 +109,7 @@ class Operation:
 
 
 class Call:
-    """An operation under way. Left as a context manager without a verdict, its outcome is unknown."""
+    """A pending operation. If its ``with`` block exits without a completion, the outcome is recorded as ``info``."""
 
     def __init__(self, recorder: Recorder, fields: dict[str, Any]) -> None:
         self._recorder = recorder
@@ -108,15 +117,15 @@ class Call:
         self._ended = False
 
     def ok(self, result: Any = None) -> None:
-        """It was acknowledged, with this reply."""
+        """Record that the operation succeeded with this reply."""
         self._end("ok", result)
 
     def fail(self, reason: object) -> None:
-        """It certainly did not happen."""
+        """Record that the operation definitely did not happen."""
         self._end("fail", str(reason))
 
     def info(self, reason: object) -> None:
-        """Nobody knows whether it happened, or will."""
+        """Record that the outcome is indeterminate: the operation may have happened, or may still happen."""
         self._end("info", str(reason))
 
     def __enter__(self) -> Self:
@@ -130,13 +139,13 @@ class Call:
 
     def _end(self, outcome: Outcome, value: Any) -> None:
         if self._ended:
-            raise ValueError(f"the operation has ended already: {self._fields}")
+            raise ValueError(f"the operation has already completed: {self._fields}")
         self._ended = True
         self._recorder.record(outcome, self._fields, value)
 
 
 class Recorder:
-    """Takes down events of many threads. With ``path``, each goes to that file at once as a line."""
+    """A thread-safe recorder of history events. With ``path``, each event is also written to that file as a line."""
 
     def __init__(self, path: Path | None = None, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._lock = threading.Lock()
@@ -146,17 +155,17 @@ class Recorder:
         self._file: TextIO | None = None if path is None else path.open("w", encoding="utf-8")
 
     def now(self) -> float:
-        """Seconds since the history began."""
+        """Return the seconds since the history began."""
         return self._monotonic() - self._started
 
     def invoke(self, process: int, model: Model, action: Action, key: str, argument: Any = None) -> Call:
-        """Note that ``process`` is about to ask; tell the call what came of it."""
+        """Record an invocation by ``process``. The caller records the completion on the returned object."""
         fields = {"process": process, "model": model, "action": action, "key": key}
         self.record("invoke", fields, argument)
         return Call(self, fields)
 
     def record(self, kind: Literal["invoke", "ok", "fail", "info"], fields: dict[str, Any], value: Any) -> None:
-        """Add an event now. Raises OverflowError when there are EVENTS_MAX."""
+        """Add an event with the current time. Raise OverflowError if the history already holds EVENTS_MAX events."""
         with self._lock:
             if len(self._events) >= EVENTS_MAX:
                 raise OverflowError(f"the history holds {EVENTS_MAX} events already")
@@ -166,7 +175,7 @@ class Recorder:
                 self._file.write(json.dumps(event) + "\n")
 
     def operations(self) -> list[Operation]:
-        """What was recorded so far, in the order of invocation."""
+        """Return the operations recorded so far, in the order of invocation."""
         with self._lock:
             events = list(self._events)
         return pair(events)
@@ -218,7 +227,7 @@ def gc_paused() -> Iterator[None]:
 
 @gc_paused()
 def parse(text: str, *, strict: bool = False) -> list[Operation]:
-    """:func:`load` for text."""
+    """Parse a history from text, like :func:`load`."""
     return pair(_events(text, strict=strict))
 
 

@@ -95,7 +95,9 @@ def _events(text: str) -> Iterator[_Event]:
 
 
 def _set_times(events: Sequence[_Event]) -> None:
-    """As in Knossos, the order of the events counts. Their timestamps are kept only if they tell the same order."""
+    """Assign each event a time. As in Knossos, the event order is authoritative; timestamps are kept only if they agree
+    with it.
+    """
     times = [one.time / _NANOSECONDS for one in events if one.time is not None]
     usable = len(times) == len(events) and all(before < after for before, after in pairwise(times))
     for place, one in enumerate(events):
@@ -181,12 +183,14 @@ def _split(event: _Event) -> tuple[Any, Any]:
 
 
 def _key_name(key: Any) -> str:
-    """Different keys get different names: 1, "1" and :1 are three registers."""
+    """Return a name that is distinct for distinct keys: 1, "1" and :1 are three registers."""
     return key if type(key) is str and key.isidentifier() and key not in {"None", "True", "False"} else repr(key)
 
 
 def _operations(model: Model, keyed: bool, invoked: _Event, end: _Event | None) -> Iterator[Operation]:
-    """Yield one operation. A drain that returns a set tells no order: it becomes concurrent pops and an empty one."""
+    """Yield the operation for an event pair. A drain that returns a set has no order, so it becomes concurrent pops and
+    one empty pop.
+    """
     action = _ACTIONS[model][invoked.f]
     key, argument = _split(invoked) if keyed else (model, invoked.value)
     if problem := mismatch(model, action, argument, is_reply=False):

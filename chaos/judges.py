@@ -1,9 +1,9 @@
-"""Checks a history of any workload: for each model, what is promised and what contradicts it.
+"""Checks a history of any workload by running the checker of each model that it contains.
 
-Registers, counters, lists and keys that expire must be linearizable (:mod:`chaos.checker`), and so must queues
-(:mod:`chaos.queues`). Eventual databases must converge (:mod:`chaos.convergence`). The other promises are checked here,
-without a search. A key that was not understood, lacks a final read or cannot be checked in time is *undecided*, and the
-answer for the history is then *unknown*, never *ok*.
+Registers, counters, lists and expiring keys must be linearizable (:mod:`chaos.checkers.linearizability`), and so must
+queues (:mod:`chaos.checkers.queues`). Eventual databases must converge (:mod:`chaos.checkers.convergence`). The other
+properties are checked in this module, without a search. If a key has malformed operations, lacks a final read or cannot
+be checked in time, the result for the history is *unknown*, never valid.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from chaos.signatures import frozen
 from chaos.workloads import ACCOUNTS, FUNDS
 
 Judge: TypeAlias = Callable[[str, Sequence[Operation]], Iterable[Violation]]
-"""From a key and its operations, in the order of their invocations, to what contradicts the promise.
+"""Takes a key and its operations in invocation order, and yields the violations of the model's property.
 
-It raises UndecidedError if it could not check everything; the violations that it has yielded by then still count.
+A checker raises UndecidedError if it could not check everything. The violations that it yielded before still count.
 """
 Answer: TypeAlias = Literal["ok", "refuted", "unknown"]
 
@@ -39,18 +39,18 @@ _UNDECIDED_SHOWN: Final = 5
 
 @dataclass(slots=True)
 class Finding:
-    """The judgement of all data of one kind."""
+    """The result of checking all keys of one model."""
 
     model: Model
     promise: str
     judged: int = 0
-    """Operations."""
+    """The number of operations that were checked."""
     seconds: float = 0.0
     violations: list[Violation] = field(default_factory=list)
     undecided: list[str] = field(default_factory=list)
     """Keys that could not be checked."""
     reasons: dict[str, str] = field(default_factory=dict)
-    """Why each of them could not."""
+    """The reason for each key in ``undecided``."""
 
     @property
     def answer(self) -> Answer:
@@ -65,7 +65,9 @@ class Finding:
 
 
 def judge(operations: Iterable[Operation], within_s: float = 600.0) -> list[Finding]:
-    """Return one finding for each model in a history. After ``within_s`` what is left is undecided."""
+    """Check a history and return one result per model. Keys that remain after ``within_s`` seconds are reported as
+    unknown.
+    """
     by_model: defaultdict[Model, defaultdict[str, list[Operation]]] = defaultdict(lambda: defaultdict(list))
     for one in operations:
         by_model[one.model][one.key].append(one)
@@ -106,8 +108,9 @@ def _judge_model(model: Model, by_key: dict[str, list[Operation]], shared: set[s
 def _require_process_order(key: str, history: Sequence[Operation], judge_key: Judge) -> None:
     """Raise UndecidedError if a key may be valid only because a coarse clock hides the order within a process.
 
-    Operations that touch in time count as concurrent, which two of one process are not. So they are moved apart by the
-    smallest possible steps and checked again. That also orders them against other processes, and so proves no violation.
+    Operations with equal timestamps count as concurrent, but two operations of one process never are. So they are moved
+    apart by the smallest possible steps and checked again. Moving them also orders them relative to other processes, so
+    a failure of this second check does not prove a violation.
     """
     ends: dict[int, tuple[float, int]] = {}
     moved, touching = [], False
@@ -131,7 +134,9 @@ def _later(moment: float, steps: int) -> float:
 
 
 def answer_of(findings: Iterable[Finding]) -> Answer:
-    """Return the worst answer. Without any finding nothing was checked, which is unknown."""
+    """Combine the results of all models into the worst one. If there are none, nothing was checked and the result is
+    unknown.
+    """
     answers = {one.answer for one in findings}
     return "refuted" if "refuted" in answers else "ok" if answers == {"ok"} else "unknown"
 
@@ -153,14 +158,16 @@ def _require_final_read(history: Sequence[Operation], writes: Iterable[Operation
 
 
 def _judge_set(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
-    """What was acknowledged before a read began is in it; what a read has shown, later ones show, too."""
+    """Check that a read contains every element that was acknowledged, or seen by another read, before it was
+    invoked.
+    """
     adds: defaultdict[Hashable, list[Operation]] = defaultdict(list)
     for one in history:
         if one.action == "add":
             adds[frozen(one.argument)].append(one)
     reads = sorted(_reads(history), key=lambda one: one.completed)
     shown: dict[Hashable, Operation] = {}
-    """Each element with the first read that ended with it."""
+    """For each element, the earliest completed read that contains it."""
     for read in reads:
         there = {frozen(value): value for value in read.result}
         if len(there) < len(read.result):
@@ -196,7 +203,7 @@ def _unexplained_element(key: str, value: object, read: Operation, adds: Sequenc
 
 # ---------------------------------------------------------------- numbers
 def _judge_ids(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
-    """No number is given out twice, or is smaller than one that was known before. A read shows the highest so far."""
+    """Check that ids are unique and increase in real-time order. A read must return the highest id so far."""
     seen: dict[int, Operation] = {}
     for one in _acknowledged(history, "take"):
         if one.result in seen:
@@ -230,7 +237,7 @@ def _judge_bank(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
 
 
 def _judge_fenced(key: str, history: Sequence[Operation], until: float = NEVER) -> Iterator[Violation]:
-    """The holders that were let in append their tokens to a linearizable list, in which tokens only grow."""
+    """Check that the fencing tokens of accepted writes form a linearizable, strictly increasing list."""
     admitted = {one.argument: one for one in _acknowledged(history, "enter") if one.result}
     for read in _reads(history):
         for before, after in pairwise(read.result):
@@ -252,7 +259,7 @@ def _judge_fenced(key: str, history: Sequence[Operation], until: float = NEVER) 
 
 
 def _judge_block(key: str, history: Sequence[Operation], until: float = NEVER) -> Iterator[Violation]:
-    """No part of a transaction is seen, and as a whole the keys are one register."""
+    """Check that no read sees a partial transaction, and that the keys together behave as one linearizable register."""
     for one in _reads(history):
         if isinstance(one.result, list):
             yield Violation(key, f"a transaction was seen in part: {one.result[:WITNESSES_MAX]}", (one,))
@@ -281,4 +288,4 @@ JUDGES: Final[dict[Model, tuple[str, Judge]]] = {
     "eventual-list": ("no element is lost, comes back or changes its order, on any replica", check_list),
     "eventual-hash": ("no field or increment is lost and no replaced value comes back, on any replica", check_hash),
 }
-"""What is promised of each kind of data, and who judges it."""
+"""The guaranteed property and the checker of each model."""

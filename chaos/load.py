@@ -1,7 +1,7 @@
-"""Clients that work on shared data while somebody breaks the cluster, and note every answer.
+"""Runs concurrent clients against a cluster while faults are injected, and records their history.
 
-Half of them are redis-py on any node, the other half raftkv's own client (:mod:`chaos.clients`). What they do says a
-:class:`chaos.workloads.Workload`.
+Half of the clients use redis-py on any node, and the other half use raftkv's own client (:mod:`chaos.clients`). A
+:class:`chaos.workloads.Workload` defines their operations.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from chaos.history import Model, Operation, Recorder
 from chaos.workloads import EVENTUAL_DATABASE, READS, Mixed, Session, Workload
 
 PAUSE_S: Final = 0.004
-"""Between two operations of a client: the load shall leave the machine room to elect leaders."""
+"""The pause between two operations of a client, which leaves the machine enough CPU to elect leaders."""
 RETRY_WITHIN_S: Final = 60.0
 """How long a step before or after the load is retried, so that one election or slow reply does not decide the verdict."""
 RETRY_S: Final = 0.1
@@ -40,40 +40,42 @@ PEEK_BATCH: Final = 200
 
 @dataclass(slots=True)
 class Load:
-    """Runs between :meth:`start` and :meth:`stop`; :meth:`read_all` then adds a last look at every key."""
+    """A set of client threads that run between :meth:`start` and :meth:`stop`. :meth:`read_all` then adds the final
+    reads.
+    """
 
     addresses: Sequence[str]
     clients: int = 20
     seed: int = 1
     path: Path | None = None
-    """Where the history goes as JSON lines, if anywhere."""
+    """The file to which the history is written as JSON lines, if any."""
     pause_s: float = PAUSE_S
     expiring: float = 0.1
-    """Share of what :class:`~chaos.workloads.Mixed` does to keys that expire."""
+    """The fraction of the operations of :class:`~chaos.workloads.Mixed` that use keys with a TTL."""
     workloads: Sequence[type[Workload]] = (Mixed,)
-    """The clients take turns at them."""
+    """The workloads, assigned to the clients in round-robin order."""
     password: str = ""
     prefix: str = ""
-    """Of all keys."""
+    """The prefix of all keys."""
     user: str = ""
     plain: bool = False
     """Use redis-py for every workload that allows it, and wait for the node's answer however long a failover takes."""
     recorder: Recorder = field(init=False)
     doubts: list[tuple[float, Doubt]] = field(init=False, default_factory=list)
-    """The unknown outcomes of the plain clients, with their times."""
+    """The indeterminate results of the redis-py clients, with their times."""
     findings: list[str] = field(init=False, default_factory=list)
     """Errors that no client should ever see."""
     acknowledged: int = field(init=False, default=0)
-    """Writes; a lower bound while the load runs."""
+    """The number of acknowledged writes. It is a lower bound while the load runs."""
     _stopped: threading.Event = field(init=False, default_factory=threading.Event)
     _threads: list[threading.Thread] = field(init=False, default_factory=list)
 
     def __post_init__(self) -> None:
         self.recorder = Recorder(self.path)
 
-    # ------------------------------------------------------------ life
+    # ------------------------------------------------------------ lifecycle
     def start(self) -> Load:
-        """Raises TimeoutError when a workload cannot be prepared."""
+        """Set up the workloads and start the clients. Raise TimeoutError if a setup does not succeed."""
         for kind in self.workloads:
             session = self._session(self.clients, kind, plain=True)
             with closing(session.client):
@@ -114,12 +116,12 @@ class Load:
         self.acknowledged += 1
 
     def stop(self) -> None:
-        """End every client after the operation that it is at. Raises TimeoutError when one does not end."""
+        """Stop every client after its current operation. Raise TimeoutError if a client does not stop."""
         self._stopped.set()
         for thread in self._threads:
             thread.join(DEADLINE_S + REDIS_TIMEOUT_S)
             if thread.is_alive():
-                raise TimeoutError(f"{thread.name} does not end")
+                raise TimeoutError(f"{thread.name} did not stop")
         self._threads.clear()
 
     def close(self) -> None:
@@ -129,11 +131,11 @@ class Load:
         self.recorder.close()
 
     def now(self) -> float:
-        """Seconds on the history's clock."""
+        """Return the current time on the history's clock, in seconds."""
         return self.recorder.now()
 
     def wait_acknowledged(self, more: int, within_s: float = 30.0) -> None:
-        """Until so many more writes were acknowledged. Raises TimeoutError."""
+        """Wait until ``more`` additional writes are acknowledged. Raise TimeoutError after ``within_s`` seconds."""
         target, deadline = self.acknowledged + more, time.monotonic() + within_s
         while self.acknowledged < target:
             if time.monotonic() > deadline:
@@ -146,7 +148,7 @@ class Load:
         try:
             while not self._stopped.wait(self.pause_s * session.rng.uniform(0.5, 1.5)):
                 try:
-                    session.client.connect()  # before the operation begins: a node that is down refuses nothing of the history
+                    session.client.connect()  # before the invocation, so that connection failures stay out of the history
                 except RefusedError:
                     continue
                 workload.step()
@@ -155,10 +157,11 @@ class Load:
 
     # ------------------------------------------------------------ afterwards
     def read_all(self, address: str, *, eventual: bool = False, process: int | None = None) -> list[Operation]:
-        """Read every key of the history once more, from one node, and return the whole history.
+        """Read every key of the history once more from one node, and return the whole history.
 
-        ``eventual``: of those databases, else of the linearizable ones. ``process`` reads (default: the one after all clients).
-        A failed read is retried. Raises TimeoutError if the node does not reply at all.
+        ``eventual`` selects the keys of eventual databases instead of the linearizable ones. The reads are recorded
+        under ``process``, by default the number after the last client. A failed read is retried. Raise TimeoutError if
+        the node never replies.
         """
         number = self.clients if process is None else process
         rng = Random(self.seed)  # noqa: S311 -- reproducible, no secret
@@ -171,7 +174,10 @@ class Load:
         return self.recorder.operations()
 
     def peek(self, address: str, keys: Sequence[tuple[Model, str]]) -> list[Any]:
-        """Return what eventual databases hold at one node, without recording it. Raises RefusedError and DoubtError."""
+        """Read keys of the eventual database on one node without recording the reads.
+
+        Raise RefusedError or IndeterminateError if a read fails.
+        """
         found = []
         with closing(self._reader(address, EVENTUAL_DATABASE)) as reader:
             for first in range(0, len(keys), PEEK_BATCH):
@@ -184,7 +190,7 @@ class Load:
         return found
 
     def _reader(self, address: str, database: int) -> PlainClient:
-        """Return a client of one node that reports a failure to connect, where the others keep trying."""
+        """Return a client for a single node that raises on a connection failure instead of retrying."""
         stopped = threading.Event()
         stopped.set()
         return PlainClient([address], 0, stopped, database=database, password=self.password, user=self.user)

@@ -1,10 +1,11 @@
-"""Checks that a FIFO queue is linearizable, without a search where that is possible.
+"""Checks that a FIFO queue is linearizable, without a search where possible.
 
-If all jobs differ, a history is linearizable unless a job is popped that was not pushed, is popped twice, or overtakes
-one that was pushed before it, or a pop finds the queue empty while at every moment some job is in it. Pops of unknown
-outcome go to the missing jobs, earliest to earliest: no other assignment removes any of them sooner.
+If all jobs are distinct, a history is linearizable unless a job is popped without being pushed, is popped twice, or
+overtakes a job that was pushed before it, or a pop finds the queue empty although it held a job at every moment of the
+pop. Indeterminate pops are assigned to the missing jobs, earliest to earliest, since no other assignment removes any
+job sooner.
 
-Repeated jobs, and reads before the end of the history, are left to the general search.
+Histories with duplicate jobs, or with reads before the end, go to the general linearizability search.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class _Job:
 
 
 def check_queue(key: str, history: Sequence[Operation], until: float = NEVER) -> Iterator[Violation]:
-    """Yield the violations. Raises UndecidedError if the history does not show what became of some job."""
+    """Yield the violations of FIFO semantics. Raise UndecidedError if the history does not account for some job."""
     history = [one for one in history if one.outcome == "ok" or (one.outcome == "info" and one.action != "read")]
     reads = sorted((one for one in history if one.action == "read"), key=lambda one: one.completed)
     quiet = max((one.completed for one in history if one.outcome == "ok" and one.action != "read"), default=-NEVER)
@@ -115,7 +116,9 @@ def _check(key: str, history: Sequence[Operation], read: Operation | None) -> It
 def _deliver(
     key: str, history: Sequence[Operation], read: Operation | None, jobs: dict[Hashable, _Job]
 ) -> Iterator[Violation]:
-    """Record in ``jobs`` where each one went; yield what is invented, repeated, or out of order within one reply."""
+    """Record in ``jobs`` how each job was removed. Yield jobs that are unexpected, duplicated or reordered within one
+    reply.
+    """
     replies = [(one, _taken(one)) for one in history if one.action != "push"]
     for one, values in replies if read is None else [*replies, (read, read.result)]:
         newest: _Job | None = None
@@ -141,7 +144,7 @@ def _deliver(
 
 
 def _overtaken(key: str, jobs: Sequence[_Job]) -> Iterator[Violation]:
-    """Yield the jobs that left the queue while one that had entered before them was still in it."""
+    """Yield the jobs that left the queue while an earlier job was still in it."""
     by_entry = sorted(jobs, key=lambda one: one.pushed_by)
     entries = [one.pushed_by for one in by_entry]
 
@@ -161,7 +164,7 @@ def _overtaken(key: str, jobs: Sequence[_Job]) -> Iterator[Violation]:
 
 
 def _staying(job: _Job) -> tuple[float, bool]:
-    """Return when the job can leave at the earliest, and whether the final read shows it."""
+    """Return the earliest time at which the job can have left the queue, and whether the final read contains it."""
     return job.stays_until, job.removal is not None and job.removal.action == "read"
 
 
@@ -185,7 +188,9 @@ def _falsely_empty(key: str, jobs: Sequence[_Job], empties: Sequence[Operation])
 def _check_between_reads(
     key: str, history: Sequence[Operation], reads: Sequence[Operation], until: float
 ) -> Iterator[Violation]:
-    """Final reads may differ only by the unknown operations that had not taken effect before the first."""
+    """Check that final reads differ only by indeterminate operations that had not taken effect before the
+    first read.
+    """
     first, *later = reads
     if any(one.invoked <= first.completed for one in later) or any(one.action == "drain" for one in history):
         yield from _search(key, history, until)

@@ -85,7 +85,7 @@ FIELDS: Final = Shape(
 
 
 class Signature(NamedTuple):
-    """What an action takes and what its acknowledgement returns."""
+    """The shapes of an action's argument and of its successful reply."""
 
     argument: Shape
     reply: Shape

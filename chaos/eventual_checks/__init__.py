@@ -1,7 +1,8 @@
-"""Checkers for TTLs, lists and hashes in eventual databases. They also find losses on which all replicas agree.
+"""Checkers for TTLs, lists and hashes in eventual databases. They also detect lost writes on which all replicas agree.
 
-A history does not say which writes a node had received. So a write that replaces or removes something reads it in the
-same transaction, and its reply proves what is gone. An operation of unknown outcome may have replaced anything.
+A history does not show which writes a node had received. So a write that replaces or removes a value reads that value
+in the same transaction, and the reply proves what was overwritten. An indeterminate operation may have replaced
+anything.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ _COUNT: Final = re.compile(r"[0-9]{1,19}")
 
 
 def check_hash(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
-    """Yield lost fields and increments, and values that came back. Raises UndecidedError without final reads."""
+    """Yield lost fields, lost increments and resurrected values. Raise UndecidedError if there are no final reads."""
     reads = final_reads(history)
     yield from divergence(key, reads)
     read = reads[0]
@@ -60,7 +60,7 @@ def check_hash(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
 
 
 def _shown(one: Operation) -> Iterable[tuple[str, str]]:
-    """Return the fields and values that an acknowledged operation found."""
+    """Return the fields and values that an acknowledged operation observed."""
     if one.action in {"read", "clear"}:
         return list(one.result.items())
     if one.action == "add" or one.result is None:
@@ -84,7 +84,7 @@ def _check_field(key: str, field: str, register: Register, read: Operation) -> I
 def _check_counter(
     key: str, field: str, increments: Sequence[Operation], clears: Sequence[Operation], read: Operation
 ) -> Iterator[Violation]:
-    """Increments are positive. Each DEL subtracts what it saw, and two may have seen the same increments."""
+    """Check the bounds of a counter field. Each DEL subtracts the increments that it saw, and two DELs may overlap."""
     deleted = [int(one.result.get(field, 0)) for one in clears if one.outcome == "ok"]
     acknowledged = sum(one.argument[1] for one in increments if one.outcome == "ok")
     low = max(acknowledged - sum(deleted), 0) if len(deleted) == len(clears) else 0

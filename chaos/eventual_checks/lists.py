@@ -1,8 +1,8 @@
-"""Checks a list of an eventual database, whose elements are unique.
+"""Checks a list with unique elements in an eventual database.
 
-Actions: ``append(values)`` and ``prepend(values)`` return the element that was at that end, if they looked. ``pop``
-returns an element, ``remove(value)`` a count, ``replace([new, old])`` appends one and removes the other and returns that
-count, ``clear`` returns the list that it deleted, and ``observe`` is a read that may be stale.
+Actions: ``append(values)`` and ``prepend(values)`` may return the element that was at that end. ``pop`` returns an
+element and ``remove(value)`` a count. ``replace([new, old])`` appends ``new``, removes ``old`` and returns the number
+removed. ``clear`` returns the list that it deleted, and ``observe`` is a read that may be stale.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from chaos.history import Operation
 
 
 def check_list(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
-    """Yield elements that are lost, back, repeated or out of order. Raises UndecidedError without final reads."""
+    """Yield lost, resurrected, duplicated and reordered elements. Raise UndecidedError if there are no final reads."""
     reads = final_reads(history)
     yield from divergence(key, reads)
     read = reads[0]
@@ -58,7 +58,9 @@ def check_list(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
 def _check_missing(
     key: str, missing: dict[str, Operation], history: Sequence[Operation], read: Operation
 ) -> Iterator[Violation]:
-    """Only removals of unknown outcome can explain these elements: a pop one of them, a DEL all."""
+    """Report missing elements that no indeterminate removal explains. A pop can explain one element, a DEL
+    all of them.
+    """
     unknown = [one for one in history if one.outcome == "info"]
     if any(one.action == "clear" for one in unknown):
         return
@@ -91,14 +93,16 @@ def _removed(one: Operation) -> Sequence[str]:
 
 
 def _shown(one: Operation) -> Sequence[str]:
-    """Return the elements that an acknowledged operation found in the list."""
+    """Return the elements that an acknowledged operation observed in the list."""
     if one.action in {"read", "observe"}:
         return list(one.result)
     return [one.result] if one.action in {"append", "prepend"} and one.result is not None else _removed(one)
 
 
 def _order(one: Operation) -> Sequence[str]:
-    """Return elements in an order that the operation proves. An element never moves, so it holds on every replica."""
+    """Return elements in the order that the operation proves. Elements never move, so that order holds on every
+    replica.
+    """
     reply = one.result if one.outcome == "ok" else None
     if one.action in {"read", "observe", "clear"}:
         return reply or ()

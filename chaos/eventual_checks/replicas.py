@@ -1,4 +1,4 @@
-"""What the checkers share: comparing the replicas, and finding the writes that no other write can have replaced."""
+"""Shared helpers of the eventual checkers: comparing replicas, and finding writes that cannot have been overwritten."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ def divergence(key: str, reads: Sequence[Operation]) -> Iterator[Violation]:
 def unwritten(
     key: str, shown: Iterable[tuple[Operation, Hashable]], written: Iterable[tuple[Operation, Hashable]]
 ) -> Iterator[Violation]:
-    """Yield the first reply that shows a value before any write of it began. A stale replica cannot do that either."""
+    """Report the first reply that contains a value before any write of it was invoked. Even a stale replica cannot do
+    that.
+    """
     since: dict[Hashable, float] = {}
     for one, value in written:
         since[value] = min(one.invoked, since.get(value, NEVER))
@@ -32,13 +34,13 @@ def unwritten(
 
 
 class Write(NamedTuple):
-    """A write to a multi-value register (a field, a deadline) that was acknowledged or may have happened."""
+    """An acknowledged or indeterminate write to a multi-value register, such as a hash field or an expiry time."""
 
     operation: Operation
     value: Any
-    """None for a deletion."""
+    """The value written, or None for a deletion."""
     previous: Hashable
-    """The value that its node showed just before; None if there was none, or if the outcome is unknown."""
+    """The value visible on the node just before the write. None if there was none or the outcome is unknown."""
 
 
 class Register:
@@ -49,12 +51,12 @@ class Register:
         counts = Counter(one.value for one in writes)
         self._unique = {one.value: one for one in writes if one.value is not None and counts[one.value] == 1}
         self.replaced = {one.previous: one.operation for one in writes if one.previous in self._unique}
-        """Values that are certainly gone, and the operations that replaced them."""
+        """The values that were definitely overwritten, each with the operation that overwrote it."""
 
     def survivors(self, hides: Callable[[Any, Any], bool]) -> Iterator[Write]:
-        """Yield the acknowledged writes that nothing can have replaced.
+        """Yield the acknowledged writes that no other write can have overwritten.
 
-        ``hides(shown, value)`` says whether a node that shows one value may also hold the other, concurrent one.
+        ``hides(shown, value)`` returns whether a node that shows ``shown`` may also hold the concurrent ``value``.
         """
         for one in self.writes:
             if one.operation.outcome != "ok" or one.value is None or one.value in self.replaced:
@@ -72,7 +74,9 @@ class Register:
                 yield one
 
     def _ancestors(self, write: Write) -> set[Hashable]:
-        """Return the values that ``write`` replaced, transitively. A node that shows one has not received it."""
+        """Return the values that ``write`` overwrote, transitively. A node that shows one of them has not received
+        ``write``.
+        """
         found: set[Hashable] = set()
         while write.previous in self._unique and write.previous not in found:
             found.add(write.previous)

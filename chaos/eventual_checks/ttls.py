@@ -25,7 +25,7 @@ SKEW_S: Final = 75.0
 
 
 def check_ttl(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
-    """Yield TTLs that were lost, shortened or restored, and lost keys. Raises UndecidedError without final reads."""
+    """Yield lost, shortened and restored TTLs, and lost keys. Raise UndecidedError if there are no final reads."""
     reads = final_reads(history)
     edits = [one for one in history if one.action == "write" and one.outcome != "fail"]
     short = [one for one in edits if one.argument]
@@ -78,7 +78,7 @@ def _check_deadline(key: str, register: Register, read: Operation) -> Iterator[V
 
 
 def _deadlines(history: Sequence[Operation]) -> list[Write]:
-    """Return the operations that set a deadline or may have."""
+    """Return the operations that set, or may have set, a deadline."""
     persisted = any(one.action == "persist" and one.outcome != "fail" for one in history)
     found = []
     for one in history:

@@ -1,11 +1,12 @@
-"""The command fuzzer (``raftkv fuzz``): generated commands, applied to replicas that must agree.
+"""The command fuzzer (``raftkv fuzz``): applies generated commands to replicas and checks that they agree.
 
-Generation depends on the seed alone, never on replies, so any subset of a case can be replayed:
+Generation depends only on the seed, never on replies, so any subset of a case can be replayed:
 
-* ``syntax`` parses a command's declared syntax, ``words`` holds values for its placeholders, and ``calls`` joins both;
-* ``lua`` and ``payloads`` make scripts and RESTORE payloads;
+* ``syntax`` parses a command's declared syntax, ``arguments`` holds values for its placeholders, and ``calls`` combines
+  the two;
+* ``lua`` and ``payloads`` generate scripts and RESTORE payloads;
 * ``cases`` arranges calls into log entries.
 
-``modes`` lists the ways to run a case: ``replicated``, ``single``, ``eventual`` and ``processes``. ``checks`` holds what
-they share, ``shrink`` minimises a failure and ``search`` runs the seeds.
+``modes`` lists the ways to run a case: ``replicated``, ``single``, ``eventual`` and ``processes``. ``checks`` holds
+their shared assertions, ``shrink`` minimises a failing case and ``search`` runs the seeds.
 """

@@ -27,39 +27,44 @@ _WEIGHTS: Final = {
     **dict.fromkeys(("FUNCTION FLUSH", "FUNCTION DELETE", "FUNCTION LOAD", "FUNCTION RESTORE", "SCRIPT FLUSH"), 0.2),
     **dict.fromkeys(("EVAL", "RESTORE", "XADD"), 4.0),
 }
-"""Lower for commands that visit every slot or undo what a case has built; higher for those with the most inputs."""
+"""Relative weights: lower for commands that scan every slot or undo a case's data, higher for those with the most
+inputs.
+"""
 _FOCUS_WEIGHT: Final = 12
 
 Emit: TypeAlias = Callable[["Generator", Argv], None]
-"""Appends the words for one part of a syntax."""
+"""Appends the arguments for one part of a command's syntax."""
 
 
 def data_commands() -> list[Command]:
-    """Every command and sub-command that runs on the keyspace."""
+    """Return every command and subcommand that runs on the keyspace."""
     found = {one.full_name: one for top in all_commands() for one in (top, *top.subcommands.values())}
     return [found[name] for name in sorted(found) if found[name].scope == "data"]
 
 
 class Generator:
-    """Draws calls. Each instance favours a few groups of commands and has its own share of boundary values.
+    """Generates random command calls. Each instance favours a few command groups and has its own rate of boundary
+    values.
 
-    That variety between cases is swarm testing (Groce et al., 2012): a long sequence on one type is likely in some
-    case, where a uniform mix would almost never produce it.
+    Varying these between cases is swarm testing (Groce et al., 2012): some case is likely to contain a long sequence of
+    commands on one type, which a uniform mix would almost never produce.
     """
 
     def __init__(self, rng: Random, *, without: Sequence[str] = ()) -> None:
-        """``without`` names groups of commands to draw only rarely."""
+        """Choose this instance's weights. The command groups in ``without`` are generated only rarely."""
         self.rng = rng
         self.random = rng.random
         self.boundary_share = rng.choice((0.03, 0.1, 0.1, 0.3))
         self.repeats = 0
-        """How often this call repeats its lists. One count for all of them makes keys, weights and ids match."""
+        """The length of every repeated part of the current call. A common length makes keys, weights and ids
+        match up.
+        """
         self.keys = 0
         self.numkeys_at = 0
         self.costly = False
-        """A large word was drawn since the caller last reset this."""
+        """Whether a large argument was generated since the caller last reset this flag."""
         self.legacy = False
-        """The calls are for entries before version 4 (see :func:`chaos.fuzz.lua.unusual_script`)."""
+        """Whether the calls are for entries before version 4 (see :func:`chaos.fuzz.lua.unusual_script`)."""
         self._nested = False
         self._commands = data_commands()
         focus = rng.sample(sorted({one.group for one in self._commands} - {*without}), 2)
@@ -67,22 +72,22 @@ class Generator:
         self._totals = list(accumulate(_weight(one) * factors.get(one.group, 1) for one in self._commands))
 
     def pick(self, options: Sequence[bytes]) -> bytes:
-        """:meth:`Random.choice`, several times faster."""
+        """Choose a random option, like :meth:`Random.choice` but several times faster."""
         return options[int(self.random() * len(options))]
 
     def commands(self, count: int) -> list[Command]:
-        """So many commands, by weight."""
+        """Choose ``count`` commands by weight."""
         return self.rng.choices(self._commands, cum_weights=self._totals, k=count)
 
     def call(self, command: Command) -> Argv:
-        """A call that follows the command's syntax, sometimes with a mistake."""
+        """Generate a call that follows the command's syntax, and occasionally mutate it."""
         argv = self.well_formed(command)
         if self.random() < self.boundary_share:
             self._mutate(argv)
         return bounded(command, argv)
 
     def well_formed(self, command: Command) -> Argv:
-        """A call that follows the command's syntax. Pass it through :func:`bounded` before running it."""
+        """Generate a call that follows the command's syntax. Pass it through :func:`bounded` before running it."""
         name, emit = _compiled(command.full_name)
         argv = list(name)
         self.repeats, self.numkeys_at = _REPEATS[int(self.random() * len(_REPEATS))], 0
@@ -96,7 +101,7 @@ class Generator:
             argv[self.numkeys_at], self.numkeys_at = b"%d" % self.keys, 0
 
     def nested_call(self) -> Argv:
-        """A call for a script to make."""
+        """Generate a call for a script to make."""
         if self._nested:
             return [b"PING"]
         self._nested = True
@@ -123,7 +128,7 @@ class Generator:
 
 
 def bounded(command: Command, argv: Argv) -> Argv:
-    """The call without an offset that would allocate megabytes. Offsets that the command refuses stay."""
+    """Lower any offset in the call that would allocate megabytes. Offsets that the command rejects are kept."""
     if "denyoom" in command.flags and " offset " in command.syntax:
         for at, word in enumerate(argv):
             number = _OFFSET.fullmatch(word)

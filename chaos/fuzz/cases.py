@@ -19,7 +19,7 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.versions import LATEST, V3, V4
 
 _PAUSES_MS: Final = (0, 0, 1, 1, 10, 60, 400, 1100, -50)
-"""Between two entries. A new leader's clock may be behind."""
+"""Possible time differences between two entries. One is negative, because a new leader's clock may be behind."""
 _SESSION_TTL_MS: Final = 3_600_000
 _HOME: Final = b"n1"
 _KIND_NAMES: Final = {
@@ -36,16 +36,18 @@ class Step(NamedTuple):
     version: int
     groups: Sequence[Group]
     reads: Sequence[Argv] = ()
-    """Served by the leader after the entry, outside the log."""
+    """Commands that the leader serves after the entry, outside the log."""
     fault: bool = False
-    """Before the entry the state makes a round trip through files; in an eventual database a link or a member fails."""
+    """Whether a fault precedes the entry: a snapshot round trip or, in an eventual database, a link or member
+    failure.
+    """
     forwarded: int = 0
-    """Unless 0, the groups are one forwarded batch with this sequence number."""
+    """If not 0, the groups form one forwarded batch with this sequence number."""
     abort: bool = False
-    """An abort record names the first command."""
+    """Whether an abort record exists for the first command."""
 
     def entry(self) -> bytes:
-        """As the log stores it."""
+        """Encode the step as a log entry."""
         body = b"".join(map(batch.encode_group, self.groups))
         if self.forwarded:
             commands = sum(group.commands for group in self.groups)
@@ -54,7 +56,6 @@ class Step(NamedTuple):
 
 
 def group_of(kind: int, database: int, commands: Sequence[Argv]) -> Group:
-    """A group of these commands."""
     return Group(kind, database, len(commands), encode_commands(commands))
 
 
@@ -72,10 +73,10 @@ class CaseWriter:
         self._session = bytes.fromhex(Sessions().open(1, 0, _SESSION_TTL_MS, words.START_MS).decode())
 
     def log(self, commands: int, version: int | None = None) -> list[Step]:
-        """Entries with every kind of group.
+        """Generate entries with every kind of group.
 
-        Without a ``version`` some logs begin before the upgrade to version 4. They have no boundary values until then,
-        because replicas of version 3 disagree on a few, and old logs must keep their meaning.
+        Without a ``version``, some logs begin before the upgrade to version 4. They contain no boundary values before
+        the upgrade, because version 3 replicas disagree on a few of them and old logs must keep their meaning.
         """
         rng, boundary_share = self._rng, self._generator.boundary_share
         upgrade_at = commands // 4 if rng.random() < 0.1 else 0
@@ -96,7 +97,7 @@ class CaseWriter:
         return steps
 
     def _with_failures(self, step: Step, previous: Step) -> Step:
-        """Some entries are forwarded, or resent, and some have an aborted command."""
+        """Randomly mark a step as forwarded or resent, or as having an aborted command."""
         rng = self._rng
         groups = [quarantine.clearing(), *step.groups] if previous.abort and rng.random() < 0.7 else step.groups
         forwarded = 0
@@ -105,7 +106,7 @@ class CaseWriter:
         return step._replace(groups=groups, forwarded=forwarded, abort=rng.random() < 0.01)
 
     def pipelines(self, commands: int, fault_share: float) -> list[Step]:
-        """Entries of one pipeline each."""
+        """Generate entries that each hold one pipeline."""
         steps = [Step(1, words.START_MS, LATEST, [self._fixtures()])]
         while self._written < commands:
             group = group_of(batch.PLAIN, self._database(), self._calls())
@@ -159,7 +160,7 @@ class CaseWriter:
         return [group_of(batch.TXN, database, calls)._replace(watches=watches)]
 
     def _in_session(self, database: int) -> list[Group]:
-        """Requests of a client session; the last one may be a retry."""
+        """Generate requests of a client session. The last request may be a retry."""
         calls = self._calls()
         groups = [group_of(batch.TXN, database, calls[1:])] if calls[1:] else []
         groups.append(group_of(batch.PLAIN, database, calls[:1]))
@@ -190,12 +191,12 @@ class CaseWriter:
         return [waiting.asking(_HOME, client, self._index, timeout_ms, database, argv)]
 
     def _add_limits(self, groups: list[Group], version: int) -> None:
-        """Sometimes memory or a disk is full, from somewhere in this entry to somewhere in the next."""
+        """Occasionally simulate full memory or a full disk, from a point in this entry to a point in the next."""
         at, draw = self._rng.randint(0, len(groups)), self._rng.random()
         if self._end_of_limit is not None:
             groups.insert(len(groups) if self._end_of_limit.kind == batch.ALARM else at, self._end_of_limit)
             self._end_of_limit = None
-        elif draw > 0.97 and version >= V4:  # commands are refused, or evict keys, as soon as they have added so much
+        elif draw > 0.97 and version >= V4:  # commands are rejected, or evict keys, once they have added this many bytes
             evictable = self._rng.choice((memory.NONE, memory.ANY, memory.EXPIRING))
             groups.insert(at, memory.capping(0, self._rng.choice((0, 2000, 20_000)), evictable))
             self._end_of_limit = memory.capping(0, None)
@@ -213,13 +214,13 @@ def _is_divisible(group: Group) -> bool:
 
 
 def size_of(steps: Sequence[Step]) -> int:
-    """How many items :func:`select` numbers: commands, other groups, reads and faults."""
+    """Count the items that :func:`select` can keep or drop: commands, indivisible groups, reads and faults."""
     groups = sum(group.commands if _is_divisible(group) else 1 for step in steps for group in step.groups)
     return groups + sum(len(step.reads) + step.fault for step in steps)
 
 
 def select(steps: Sequence[Step], kept: Container[int]) -> list[Step]:
-    """The case with only the items that have these numbers, counted from 1."""
+    """Return the case reduced to the items whose numbers, starting at 1, are in ``kept``."""
     numbers = count(1)
     found = []
     for step in steps:
@@ -237,12 +238,12 @@ def select(steps: Sequence[Step], kept: Container[int]) -> list[Step]:
 
 
 def show(argv: Argv) -> str:
-    """A command for a report, with long words cut."""
+    """Format a command for a report, truncating long arguments."""
     return " ".join(repr(word)[1:] if len(word) < 400 else f"<{word[:20]!r}... {len(word)} bytes>" for word in argv)
 
 
 def describe(steps: Sequence[Step]) -> Iterator[str]:
-    """A case for a report, line by line."""
+    """Yield the lines that describe a case in a report."""
     for step in steps:
         notes = ", after a fault" * step.fault + ", first command aborted" * step.abort
         notes += f", forwarded batch {step.forwarded}" if step.forwarded else ""

@@ -37,7 +37,7 @@ def check_equal(kind: str, expected: object, found: object) -> None:
 
 
 def check_replies(raw: bytes, *, integers: bool = True) -> None:
-    """Encoded replies report no internal error, and hold no integer that a client could not parse."""
+    """Check that encoded replies contain no internal error and no integer that a client could not parse."""
     if (at := raw.find(b"internal error")) >= 0:
         raise CheckError("internal error", repr(raw[max(at - 20, 0) : at + 200]))
     if integers:
@@ -47,26 +47,29 @@ def check_replies(raw: bytes, *, integers: bool = True) -> None:
 
 
 def state_of(machine: StateMachine) -> tuple[object, ...]:
-    """The replicated state, with the keys as their digest."""
+    """Return the replicated state for comparison, with the keyspace represented by its digest."""
     parts = {name: part.packed() for name, part in machine.parts.items()}
     return machine.digest(), parts, machine.waiting.packed(), machine.sessions.by_id, machine.watches.by_key
 
 
 def check_same_full_state(kind: str, one: StateMachine, other: StateMachine) -> None:
-    """The digest that running nodes compare is the same, and every value can be digested."""
+    """Check that both machines have the same full digest, which running nodes compare, and that every value can be
+    digested.
+    """
     check_equal(kind, (full_digest(one)[0], []), full_digest(other))
 
 
 def check_digest_cache(machine: StateMachine) -> None:
-    """The cached digest is that of the data: every change marked its slot."""
+    """Check that the cached digest matches the data, which shows that every change marked its slot as dirty."""
     check_equal("a change did not mark its slot", digest_of(machine.keyspace), machine.digest()[0])
 
 
 # ------------------------------------------------------------------ Redis' formats
 def _content(value: Any) -> object:
-    """What must survive Redis' formats.
+    """Return the part of a value that must survive a round trip through RDB and DUMP.
 
-    They do not keep a stream's blocks, consumers' times, counters beyond 63 bits or deliveries of deleted entries.
+    Those formats do not preserve a stream's blocks, consumer times, counters beyond 63 bits or deliveries of deleted
+    entries.
     """
     if isinstance(value, Stream):
         groups = {
@@ -91,7 +94,7 @@ def _contents(keyspace: Keyspace) -> dict[tuple[int, bytes], tuple[object, int |
 
 
 def check_redis_formats(keyspace: Keyspace) -> None:
-    """The keys come back from an RDB file, as an import reads it, and from DUMP and RESTORE."""
+    """Check that all keys survive a round trip through an RDB import, and through DUMP and RESTORE."""
     expected = _contents(keyspace)
     reader = RdbReader(Source(io.BytesIO(b"".join(rdb.dump(keyspace.databases, {}))), "the RDB file"))
     pieces = [one for one in reader if isinstance(one, rebuild.Piece)]

@@ -1,4 +1,4 @@
-"""The options of ``raftkv fuzz``, apart from the fuzzer so that ``raftkv --help`` does not load it."""
+"""The options of ``raftkv fuzz``. They are separate from the fuzzer so that ``raftkv --help`` does not import it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkv.errors import ConfigError
 def fuzz(
     seeds: Annotated[str, typer.Option("--seeds", metavar="N|A..B", help="One case per seed.")] = "1..20",
     commands: Annotated[
-        int | None, typer.Option("--commands", metavar="N", help="Run so many commands, from the first seed on.")
+        int | None, typer.Option("--commands", metavar="N", help="Total number of commands to run, starting at the first seed.")
     ] = None,
     length: Annotated[int, typer.Option("--length", metavar="N", help="Commands in a case.")] = 5000,
     mode: Annotated[
@@ -33,7 +33,7 @@ def fuzz(
         str | None,
         typer.Option("--only", metavar="1-3,7", help="Only these items of the case, as a report lists them."),
     ] = None,
-    jobs: Annotated[int, typer.Option("--jobs", metavar="N", help="Processes that share the cases.")] = 1,
+    jobs: Annotated[int, typer.Option("--jobs", metavar="N", help="Number of worker processes.")] = 1,
     shrink: Annotated[
         int, typer.Option("--shrink", metavar="RUNS", help="Runs to spend on shrinking a failure.")
     ] = 400,

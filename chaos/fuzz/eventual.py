@@ -64,7 +64,7 @@ def _settle(world: EventualWorld) -> None:
 
 
 def run(steps: Sequence[Step]) -> None:
-    """Raises CheckError, or whatever the code under test raises."""
+    """Run the steps. Raise CheckError, or any exception of the code under test, on a failure."""
     Node.lives = 0
     world = EventualWorld("fuzz")
     for step in steps:
@@ -72,7 +72,7 @@ def run(steps: Sequence[Step]) -> None:
         member = rng.choice(world.names)
         if step.fault:
             _fault(world, Random(-step.stamp_ms))  # noqa: S311 -- seeded on purpose
-        if step.stamp_ms - world.wall.ms > 100:  # until then members write without hearing of each other
+        if step.stamp_ms - world.wall.ms > 100:  # until then, members write without receiving each other's operations
             world.step((step.stamp_ms - world.wall.ms) / 1000)
         for group in step.groups:
             _write(world.members[member], step, group, rng)

@@ -1,4 +1,4 @@
-"""The commands that give each of the fuzzer's keys a value, so that generated commands find something to work on."""
+"""Commands that populate the fuzzer's keys, so that generated commands have data to work on."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ LARGE: Final = (
 
 @cache
 def payloads() -> tuple[bytes, ...]:
-    """A valid RESTORE payload of every type and encoding."""
+    """Return a valid RESTORE payload of every type and encoding."""
     context = Context(Keyspace())
     context.keyspace.now_ms = START_MS
     for commands in SMALL:

@@ -26,7 +26,7 @@ _BODIES: Final = (
 )
 _HEADS: Final = ("#!lua\n", "#!lua flags=allow-oom\n", "#!lua flags=no-writes\n")
 SCRIPTS: Final = tuple(text.encode() for text in (*_BODIES, *(head + _BODIES[1] for head in _HEADS)))
-SHAS: Final = (*(sha1(text).hexdigest().encode() for text in SCRIPTS), *LOCK_SCRIPTS)  # noqa: S324 -- Redis' name for it
+SHAS: Final = (*(sha1(text).hexdigest().encode() for text in SCRIPTS), *LOCK_SCRIPTS)  # noqa: S324 -- Redis identifies scripts by SHA-1
 
 
 def _library(name: str, functions: dict[str, str], flags: str = "") -> bytes:
@@ -182,15 +182,15 @@ def _statement(rng: Random, legacy: bool) -> str:
 
 
 def unusual_script(rng: Random, legacy: bool) -> bytes:
-    """A script that returns, raises, logs or stores a value that programs rarely have.
+    """Generate a script that returns, raises, logs or stores an unusual value.
 
-    Before version 4 some of these show memory addresses, so replicas differ. ``legacy`` leaves those out.
+    Before version 4, some of these scripts reveal memory addresses, so replicas would differ. ``legacy`` excludes them.
     """
     return _statement(rng, legacy).encode()
 
 
 def unusual_library(rng: Random, legacy: bool) -> bytes:
-    """The same as a function, or as the options with which a library registers one."""
+    """Generate a library with an unusual function body, or with unusual arguments to ``register_function``."""
     if legacy or rng.random() < 0.7:
         return _library("other", {"Other": _statement(rng, legacy)})
     return f"#!lua name=other\nredis.register_function({_expression(rng, 1)}, {_expression(rng, 1)})".encode()

@@ -1,4 +1,4 @@
-"""The ways to fuzz: how each one generates a case, and how it runs one."""
+"""The fuzzing modes: how each mode generates and runs a case."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftkv.versions import V3
 
 MODES: Final = ("replicated", "single", "eventual", "process", "release")
 MIXED: Final = "mixed"
-"""Chooses one of the modes that need no other process, by the seed."""
+"""A pseudo-mode in which the seed selects one of the in-process modes."""
 _MIX: Final = ("single", "replicated", "eventual", "replicated")
 
 
@@ -28,21 +28,21 @@ class Failure(NamedTuple):
 
 
 class Case(NamedTuple):
-    """Everything that a case's steps follow from."""
+    """The parameters that determine the steps of a case."""
 
     mode: str
     seed: int
     length: int
-    """About how many commands are generated; those that set keys up come on top."""
+    """The approximate number of generated commands, not counting those that populate keys."""
     release: Path | None = None
 
     @classmethod
     def of(cls, mode: str, seed: int, length: int, release: Path | None = None) -> Case:
-        """Resolves :data:`MIXED`."""
+        """Create a case, resolving :data:`MIXED` to a concrete mode."""
         return cls(_MIX[seed % len(_MIX)] if mode == MIXED else mode, seed, length, release)
 
     def steps(self) -> list[Step]:
-        """The same in every process."""
+        """Generate the steps. The result is the same in every process."""
         rng = Random(f"{self.mode}/{self.seed}")  # noqa: S311 -- seeded on purpose
         if self.mode == "eventual":
             return CaseWriter(rng, without=tuple(ABSENT)).pipelines(self.length, fault_share=0.1)
@@ -51,7 +51,7 @@ class Case(NamedTuple):
         return CaseWriter(rng).log(self.length, V3 if self.mode == "release" else None)
 
     def failure(self, steps: Sequence[Step]) -> Failure | None:
-        """Run these steps, which are the case's or some of them."""
+        """Run all or some of the case's steps and return the failure, if any."""
         try:
             if self.mode in {"process", "release"}:
                 processes.run(steps, self.release)
@@ -59,7 +59,7 @@ class Case(NamedTuple):
                 {"replicated": replicated, "single": single, "eventual": eventual}[self.mode].run(steps)
         except CheckError as error:
             return Failure(error.kind, str(error))
-        except Exception as error:  # noqa: BLE001 -- whatever the code under test raises is a finding
+        except Exception as error:  # noqa: BLE001 -- any exception of the code under test is a failure
             cause = error
             while isinstance(cause.__cause__, Exception):
                 cause = cause.__cause__

@@ -28,7 +28,7 @@ def _string(data: bytes) -> bytes:
 
 
 def compact_payloads() -> list[bytes]:
-    """Values in the compact encodings that only Redis writes."""
+    """Return payloads in the compact encodings that only Redis writes."""
     pack = _string(listpack.listpack([listpack.element(word) for word in (b"a", b"1", b"b", b"-70000")]))
     ziplist = _string(struct.pack("<IIH", 16, 13, 2) + b"\x00\x01a\x03\xf2\xff")
     bodies = [
@@ -46,7 +46,7 @@ def compact_payloads() -> list[bytes]:
 
 
 def damaged(rng: Random, payloads: Iterable[bytes]) -> bytes:
-    """One of the payloads with a few bytes changed, inserted or removed."""
+    """Return one of the payloads with a few bytes changed, inserted or removed."""
     body = bytearray(rng.choice(list(payloads))[:-_FOOTER_BYTES])
     for _ in range(rng.choice((1, 1, 1, 2, 4))):
         at = rng.randrange(len(body) + 1)

@@ -1,6 +1,6 @@
-"""Compares this process with another one that applies the same log.
+"""Compares this process with a second process that applies the same log.
 
-The other process uses the Python form of the fast path and its own hash seed. It runs this code or an earlier release.
+The second process uses the pure-Python fast path and a different hash seed. It runs this code or an earlier release.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from raftkv.cli.children import PYTHON, search_path
 
 
 def run(steps: Sequence[Step], release: Path | None = None) -> None:
-    """Raises CheckError when replies or digests differ.
+    """Apply the steps in both processes. Raise CheckError if replies or digests differ.
 
-    ``release`` is a source tree. Entries that halt it were never acknowledged, and are left out.
+    ``release`` is the source tree of an earlier release. Entries that halt that release were never acknowledged, so
+    they are skipped.
     """
     log = [(step.position, step.entry()) for step in steps]
     environment = {

@@ -1,6 +1,6 @@
-"""A program that applies a log with whichever raftkv is on its path, for :mod:`chaos.fuzz.processes`.
+"""Applies a log with whichever raftkv is on the import path, for :mod:`chaos.fuzz.processes`.
 
-It imports only what every release since cluster version 3 has. Input and output are JSON.
+This program may use only names that exist in every release since cluster version 3. Input and output are JSON.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import Any
 
-import raftkv.server.commands  # noqa: F401 -- a server has a few more data commands
+import raftkv.server.commands  # noqa: F401 -- registers a few more data commands
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode
 
@@ -24,7 +24,7 @@ def _text(result: Any) -> str:
 
 
 def outcomes(log: Iterable[tuple[int, bytes]]) -> Iterator[list[str]]:
-    """For each entry: the digest after it, then the result of each group."""
+    """Apply the log and yield, for each entry, the digest after it and the result of each group."""
     machine = StateMachine()
     for index, entry in log:
         results = machine.apply(index, entry)
@@ -41,7 +41,7 @@ def main() -> None:
         try:
             found.extend(outcomes(log))
             break
-        except Exception as error:  # noqa: BLE001 -- a node would halt here, whatever it is
+        except Exception as error:  # noqa: BLE001 -- a node would halt on any exception here
             halts.append((log.pop(len(found))[0], repr(error)))
     json.dump([found, halts], sys.stdout)
 

@@ -1,4 +1,4 @@
-"""Applies a log to three replicas with different pasts, which must give the same replies and hold the same state."""
+"""Applies a log to three differently configured replicas, which must produce the same replies and the same state."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def _encoded(group: Group, result: Any, proto: int) -> bytes:
 
 
 def _apply(machine: StateMachine, step: Step, entry: bytes, *, stepwise: bool = False) -> list[tuple[Group, Any]]:
-    """Each of the step's groups with its result; none for a forwarded batch that is a duplicate."""
+    """Apply an entry and return each group with its result. A duplicate forwarded batch has no results."""
     aborted = [Position(1 if step.forwarded else 0, 0)] if step.abort else []  # the batch itself is group 0
     results: Any = machine.apply(step.position, entry, aborted, (lambda _position: None) if stepwise else None)
     if step.forwarded:
@@ -66,18 +66,18 @@ def _apply(machine: StateMachine, step: Step, entry: bytes, *, stepwise: bool = 
 
 
 def _index_entries(machine: StateMachine) -> list[object]:
-    """The contents of all JSON indexes, which no digest covers."""
+    """Return the contents of all JSON indexes, which no digest covers."""
     found = [database.collections for database in machine.keyspace.databases if database.collections is not None]
     collections = [collection for one in found for collection in one.by_name.values()]
     return [(list(one.keys), [list(index.entries) for index in one.indexes]) for one in collections]
 
 
 class Replicas:
-    """The three replicas.
+    """Three state machines that apply the same log through different code paths.
 
     * ``leader`` runs pipelines through the fast path, accounts for memory and serves reads between entries.
-    * ``observed`` runs every command through its Python function, with keyspace notifications on. It applies every
-      second entry step by step, as a node does that looks for a failing command.
+    * ``observed`` runs every command through its Python function, with keyspace notifications on. It applies half of
+      the entries step by step, like a node that is searching for a failing command.
     * ``follower`` discards the replies to pipelines. At each fault it restarts from another replica's snapshot, or is
       rolled back to that snapshot in place.
     """
@@ -90,7 +90,7 @@ class Replicas:
         self._has_aborted = False
 
     def apply(self, step: Step) -> None:
-        """Apply one entry everywhere and compare."""
+        """Apply one entry on all replicas and compare their replies and states."""
         if step.fault:
             self.check_round_trips(self.leader if step.position % 2 else self.observed, in_place=step.position % 4 < 2)
         self._has_aborted |= step.abort
@@ -143,7 +143,7 @@ class Replicas:
 
 
 def run(steps: Sequence[Step]) -> None:
-    """Raises CheckError, or whatever the code under test raises."""
+    """Run the steps. Raise CheckError, or any exception of the code under test, on a failure."""
     replicas = Replicas()
     for step in steps:
         replicas.apply(step)

@@ -1,4 +1,4 @@
-"""Runs cases on several processes, and reports each distinct failure once, shrunk."""
+"""Runs cases in worker processes, then shrinks and reports each distinct failure once."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from chaos.fuzz.shrink import shrink
 
 MEMORY_BYTES_MAX: Final = 2 << 30
 CPU_S_PER_COMMAND: Final = 0.02
-"""A hundred times the average. A case that takes longer, and more than CPU_S_MIN, is taken to be in an endless loop."""
+"""A hundred times the average. A case that exceeds both this and CPU_S_MIN is assumed to be in an endless loop."""
 CPU_S_MIN: Final = 30.0
 _SHOWN_ITEMS_MAX: Final = 60
 _PROGRESS_S: Final = 30.0
 
 
 def replay_command(case: Case, only: Sequence[int] = ()) -> str:
-    """The command line that runs the case, or these items of it, again."""
+    """Return the command line that reruns the case, or only the given items of it."""
     words = ["raftkv", "fuzz", "--mode", case.mode, "--seeds", str(case.seed), "--length", str(case.length)]
     if case.release is not None:
         words += ["--release", str(case.release)]
@@ -43,7 +43,7 @@ def _failure(case: Case, steps: Sequence[Step]) -> Failure | None:
     """Run the steps with a limit on CPU time."""
 
     def interrupt(*_: object) -> None:
-        raise CheckError("the case does not end")
+        raise CheckError("the case does not terminate")
 
     previous = signal.signal(signal.SIGVTALRM, interrupt)
     signal.setitimer(signal.ITIMER_VIRTUAL, max(case.length * CPU_S_PER_COMMAND, CPU_S_MIN))
@@ -55,7 +55,7 @@ def _failure(case: Case, steps: Sequence[Step]) -> Failure | None:
 
 
 def report(case: Case, failure: Failure, shrink_runs: int, only: frozenset[int] | None = None) -> str:
-    """The failure of a case, the fewest of its items that show it, and the command that replays those."""
+    """Shrink a failing case and return a report with the failure, the remaining items and the replay command."""
     steps = case.steps()
     numbers = sorted(only) if only is not None else range(1, size_of(steps) + 1)
 
@@ -76,18 +76,18 @@ def report(case: Case, failure: Failure, shrink_runs: int, only: frozenset[int] 
 
 def _prepare_worker() -> None:
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
-    logging.disable()  # scripts log
+    logging.disable()  # silence redis.log in scripts
     gc.freeze()
     gc.set_threshold(200_000)  # each database allocates 16384 dicts, which would start a collection every time
 
 
 def _cpu_seconds() -> float:
-    """Of this process and its children."""
+    """Return the CPU time used by this process and its children."""
     return time.process_time() + os.times().children_user + os.times().children_system
 
 
 def _run(case: Case, only: frozenset[int] | None) -> tuple[Failure | None, float]:
-    """The failure, if any, and the CPU seconds that the case took."""
+    """Run a case and return its failure, if any, and the CPU seconds that it took."""
     started = _cpu_seconds()
     steps = case.steps()
     failure = _failure(case, steps if only is None else select(steps, only))
@@ -96,7 +96,7 @@ def _run(case: Case, only: frozenset[int] | None) -> tuple[Failure | None, float
 
 
 def search(cases: Sequence[Case], *, jobs: int, shrink_runs: int, only: frozenset[int] | None = None) -> int:
-    """Run the cases and print what they find. Returns the number of those that failed."""
+    """Run the cases, print their failures, and return the number of failed cases."""
     kinds: Counter[str] = Counter()
     commands, cpu_s, printed_at = 0, 0.0, time.monotonic()
     reports = []

@@ -1,4 +1,4 @@
-"""Makes a failing case smaller by delta debugging: it removes ever smaller runs of items while the failure stays."""
+"""Minimises a failing case by delta debugging: removes ever smaller ranges of items as long as the failure persists."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 
 def shrink(size: int, fails: Callable[[list[int]], bool], runs_max: int) -> list[int]:
-    """The items that are needed for the failure, of those numbered 1 to ``size``. Calls ``fails`` at most so often."""
+    """Return the items, numbered 1 to ``size``, that the failure needs. Call ``fails`` at most ``runs_max`` times."""
     kept, width, runs = list(range(1, size + 1)), size, 0
     while True:
         width, before = max(min(width, len(kept)) // 2, 1), len(kept)

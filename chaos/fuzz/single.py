@@ -27,9 +27,10 @@ class CheckedKeyspace:
             database.watched = self._touched.append
 
     def call(self, database: int, index: int, argv: Argv) -> Reply:
-        """The reply or the command's error.
+        """Run a command and return its reply or error.
 
-        Raises CheckError if a read or a refused command changed the state, or any command changed a key without reporting it.
+        Raise CheckError if a read or a rejected command changed the state, or if any command changed a key without
+        reporting it.
         """
         words, context = list(argv), Context(self.keyspace, database, index)
         try:
@@ -45,7 +46,7 @@ class CheckedKeyspace:
         except CommandError as error:
             reply = error
         check_equal("a command changed its arguments", words, argv)
-        is_script = argv[0].upper() in {*SCRIPTS, b"RAFT.AS"}  # one that fails keeps what it has written
+        is_script = argv[0].upper() in {*SCRIPTS, b"RAFT.AS"}  # a failing script keeps its earlier writes
         may_change = command.write and (is_script or not isinstance(reply, CommandError))
         if not may_change and (self._touched or library != self.keyspace.library.digest()):
             raise CheckError("a read or a refused command changed the state", show(argv))
@@ -56,12 +57,12 @@ class CheckedKeyspace:
 
 
 def run(steps: Sequence[Step]) -> None:
-    """Raises CheckError, or whatever the code under test raises."""
+    """Run the steps. Raise CheckError, or any exception of the code under test, on a failure."""
     checked = CheckedKeyspace()
     for step in steps:
         checked.keyspace.now_ms = step.stamp_ms
         for database in checked.keyspace.expiring():
-            database.expire_due(1)  # the others stay: commands must treat them as missing
+            database.expire_due(1)  # other expired keys remain, and commands must treat them as missing
         if step.fault:
             check_redis_formats(checked.keyspace)
         held = []

@@ -18,7 +18,7 @@ Node: TypeAlias = "bytes | str | Choice"
 
 
 class Choice(NamedTuple):
-    """A bracket: one of several sequences."""
+    """A bracketed part of a syntax: a choice between several sequences."""
 
     options: tuple[tuple[Node, ...], ...]
     optional: bool
@@ -26,7 +26,7 @@ class Choice(NamedTuple):
 
 
 def parse(syntax: str) -> Choice:
-    """The whole syntax as one bracket. Raises ValueError when its brackets do not match."""
+    """Parse a syntax into a single choice. Raise ValueError if its brackets do not match."""
     return _bracket(iter([*_TOKEN.findall(syntax), ""]), "")
 
 
@@ -48,7 +48,7 @@ def _bracket(tokens: Iterator[str], closing: str) -> Choice:
 
 
 def leaves(node: Node) -> Iterator[bytes | str]:
-    """All literals and placeholders, in order."""
+    """Yield all literals and placeholders in order."""
     if isinstance(node, Choice):
         for option in node.options:
             for part in option:

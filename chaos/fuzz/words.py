@@ -11,13 +11,13 @@ from typing import Final, NamedTuple, TypeAlias
 Words: TypeAlias = tuple[bytes, ...]
 
 START_MS: Final = 1_700_000_000_000
-"""When every case begins."""
+"""The start time of every case."""
 _I64: Final = 2**63 - 1
 _U64: Final = 2**64 - 1
 
 
 class Pool(NamedTuple):
-    """What may stand for a placeholder."""
+    """The ordinary and boundary values for a placeholder."""
 
     ordinary: Words
     boundary: Words
@@ -92,7 +92,7 @@ COSTLY: Final = (
     *(b"-70000", b"9" * 100_000, b"\x80" * 65536, b"a*" * 3000, b"w" * 70_000),
     *(unit * ((1 << 20) // len(unit)) for unit in (b"v", b"\xff", b"1", b"*", b"?", b"[a", b"inf")),
 )
-"""Words that take milliseconds, and so are rare."""
+"""Arguments that take milliseconds to process, and so are generated rarely."""
 
 # ------------------------------------------------------------------ by placeholder
 _ELEMENT: Final = Pool(_split("a b c d 0 1 2 -7 2.5"), (*TEXTS, *INTEGERS, *FLOATS))
@@ -181,4 +181,4 @@ POOLS: Final[dict[str, Pool]] = {
     **dict.fromkeys(("INCRBYFLOAT increment", "HINCRBYFLOAT increment", "ZINCRBY increment"), _FLOAT),
     **dict.fromkeys(("JSON.NUMINCRBY value", "JSON.NUMMULTBY value"), Pool(_FLOAT.ordinary, _JSON.boundary[:13])),
 }
-"""By the placeholder's name. One that is qualified by a command or a group takes precedence."""
+"""The pools by placeholder name. A name that is qualified by a command or a group takes precedence."""

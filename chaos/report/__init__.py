@@ -1,4 +1,4 @@
-"""The report of a chaos run: one HTML file that opens anywhere, made of what the run left in its directory."""
+"""Builds the report of a chaos run: one self-contained HTML file, generated from the files in the run's directory."""
 
 from __future__ import annotations
 
@@ -20,16 +20,17 @@ NAME: Final = "report.html"
 
 
 def write(directory: Path) -> Path:
-    """Make the report of ``history.jsonl`` and ``results.json`` in ``directory``, beside them.
+    """Generate the report from ``history.jsonl`` and ``results.json`` in ``directory``, write it there and return its
+    path.
 
-    Raises ValueError when one of them is not what it should be, OSError when it cannot be read.
+    Raise ValueError if either file is malformed, and OSError if it cannot be read.
     """
     results = read(directory / "results.json")
     path = directory / "history.jsonl"
     try:
         operations = load(path)
     except (ValueError, KeyError, TypeError) as error:
-        raise ValueError(f"{path} is no history: {error!r}") from error
+        raise ValueError(f"{path} is not a valid history: {error!r}") from error
     moments = [end for one in results.faults for end in (one.begin, one.end) if end is not None]
     series = summarize(operations, max([*(results.load or ()), results.healed or 0.0, *moments]))
     results = structs.replace(results, violations=add_writers(results.violations, operations))

@@ -1,4 +1,4 @@
-"""Which operations tell the story of a violation: few enough to be read, and among them who wrote what was read."""
+"""Selects the few operations that explain a violation, including the writes of the values that were read."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ from chaos.history import NEVER, Operation
 from chaos.report.results import Deed, Violation
 
 CHOSEN_MAX: Final = 7
-"""Operations of a violation that are drawn, if it has no more witnesses."""
+"""The number of operations drawn for a violation, unless it has more witnesses than that."""
 
 
 def add_writers(violations: Sequence[Violation], operations: Iterable[Operation]) -> tuple[Violation, ...]:
-    """Each violation with the operations that wrote what its witnesses were told: they may be long past."""
+    """Add to each violation the writes of the values that its witnesses returned, which may be much earlier in the
+    history.
+    """
     missing: dict[tuple[str, str], Operation | None] = {}
     for one in violations:
         here = {value for deed in (*one.witnesses, *one.context) for value in _written(deed.argument)}
@@ -37,22 +39,27 @@ def add_writers(violations: Sequence[Violation], operations: Iterable[Operation]
 
 
 def choose(violation: Violation) -> list[Deed]:
-    """The witnesses, who wrote what they were told, and what is nearest in time; in the order of time."""
+    """Return the witnesses, the writes of the values that they returned, and the nearest operations, in invocation
+    order.
+    """
     witnesses = violation.witnesses
     values = told(witnesses)
-    over = max(map(end, witnesses), default=math.inf)  # what began later explains nothing
+    over = max(map(end, witnesses), default=math.inf)  # operations invoked later explain nothing
     others = sorted(
         (one for one in violation.context if one not in witnesses and one.invoked <= over),
         key=lambda one: min((_apart(one, other) for other in witnesses), default=0.0),
     )
     writers = [one for one in others if not values.isdisjoint(_written(one.argument))]
-    near = [one for one in others if one not in writers] if turning(witnesses) is None else []  # two lists say it all
+    near = [one for one in others if one not in writers] if turning(witnesses) is None else []  # two conflicting lists need no further context
     chosen = [*witnesses, *(writers + near)[: max(CHOSEN_MAX - len(witnesses), 0)]]
     return sorted(chosen, key=lambda one: one.invoked)
 
 
 def told(witnesses: Sequence[Deed]) -> set[str]:
-    """The values that matter in their replies; of a list the one where it differs from another, or its last."""
+    """Return the relevant values in the witnesses' replies.
+
+    For a list, that is the element where it first differs from another list, or else its last element.
+    """
     at = turning(witnesses)
     values = set()
     for one in witnesses:
@@ -64,7 +71,7 @@ def told(witnesses: Sequence[Deed]) -> set[str]:
 
 
 def turning(deeds: Iterable[Deed]) -> int | None:
-    """The first place at which two lists that were read differ; None if each is the beginning of the next."""
+    """Return the first index at which two list reads differ, or None if each is a prefix of the next."""
     lists = [one.result for one in deeds if isinstance(one.result, list)]
     places = [
         next((at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), None)
@@ -74,19 +81,19 @@ def turning(deeds: Iterable[Deed]) -> int | None:
 
 
 def end(one: Deed) -> float:
-    """When it was over: an operation of unknown outcome never is."""
+    """Return the completion time, which is infinite for an indeterminate operation."""
     return math.inf if one.completed is None else one.completed
 
 
 def _written(argument: Any) -> set[str]:
-    """What an operation may have left to be read: its argument, or the first part of it (the rest says how)."""
+    """Return the values that an operation may have written: its argument, and the first item of a list argument."""
     if argument is None:
         return set()
     return {repr(argument), repr(argument[0])} if isinstance(argument, list) and argument else {repr(argument)}
 
 
 def _apart(one: Deed, other: Deed) -> float:
-    """Seconds between two operations; 0 when they overlap."""
+    """Return the seconds between two operations, or 0 if they overlap."""
     return max(one.invoked - end(other), other.invoked - end(one), 0.0)
 
 

@@ -1,4 +1,4 @@
-"""Things that last, laid out in lines so that none hides another."""
+"""Packs time intervals into rows so that no two intervals in a row overlap."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 def lines(things: Iterable[T], span: Callable[[T], tuple[float, float]]) -> list[list[T]]:
-    """As few lines as it takes, each in the order of time."""
+    """Distribute the items over as few rows as possible, each sorted by time."""
     found: list[list[T]] = []
     for one in sorted(things, key=lambda thing: span(thing)[0]):
         free = next((line for line in found if span(line[-1])[1] <= span(one)[0]), None)

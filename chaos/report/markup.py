@@ -1,4 +1,4 @@
-"""HTML as a tree: text is escaped when it is written, wherever it stands, so no caller can forget it."""
+"""Builds HTML as an element tree. All text is escaped during serialization, so no caller can forget to escape it."""
 
 from __future__ import annotations
 
@@ -8,16 +8,21 @@ from typing import Final, TypeAlias
 from xml.etree.ElementTree import Element, tostring
 
 Node: TypeAlias = "Element | str | None"
-"""None stands for nothing: ``element("p", warning if late else None)``."""
+"""A child of an element. None is skipped, as in ``element("p", warning if late else None)``."""
 
 _UNSEEN: Final = re.compile(
     "[\x00-\x08\x0b-\x1f\x7f-\x9f\u00ad\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb\ufffe\uffff\ud800-\udfff]"
 )
-"""What a page cannot hold, hides, or lets change the direction of what follows. Joiners stay: scripts need them."""
+"""Characters that are invalid in HTML, invisible, or change the text direction. Joiners are kept: some languages need
+them.
+"""
 
 
 def element(tag: str, *children: Node | Iterable[Node], **attributes: str | float) -> Element:
-    """``element("a", "text", href="x", class_="y")``. Underscores in names become hyphens, one at the end goes."""
+    """Create an element, as in ``element("a", "text", href="x", class_="y")``.
+
+    In attribute names, a trailing underscore is dropped and other underscores become hyphens.
+    """
     made = Element(tag, {name.rstrip("_").replace("_", "-"): visible(str(is_)) for name, is_ in attributes.items()})
     for child in children:
         for node in (child,) if child is None or isinstance(child, str | Element) else child:
@@ -26,12 +31,12 @@ def element(tag: str, *children: Node | Iterable[Node], **attributes: str | floa
 
 
 def html(root: Element) -> str:
-    """The whole document."""
+    """Serialize the tree as an HTML document."""
     return "<!DOCTYPE html>\n" + tostring(root, encoding="unicode", method="html") + "\n"
 
 
 def visible(text: str) -> str:
-    """``text`` with a visible escape for each character that cannot be seen."""
+    """Replace each invisible character in ``text`` with a visible escape sequence."""
     return _UNSEEN.sub(lambda found: _escape(ord(found[0])), text)
 
 

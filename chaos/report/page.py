@@ -1,4 +1,4 @@
-"""The page: the verdict first, then what happened over time, then the evidence, then how to repeat it."""
+"""Lays out the report: the verdict, the timelines, the checker results, and how to reproduce the run."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ POLICY: Final = (
     f"default-src 'none'; script-src {SOURCE}; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'"
 )
 ROWS_MAX: Final = 200
-"""Of a table; a line below it says how many more there are."""
+"""The maximum number of rows in a table. A note below the table gives the number of omitted rows."""
 VIOLATIONS_MAX: Final = 20
-"""Drawn; one lie is often told by many replies."""
+"""The maximum number of violations drawn. One bug often shows in many replies."""
 
 
 def page(results: Results, series: Series) -> Element:
-    """The document."""
+    """Build the report's ``html`` element."""
     axis = Axis(series.until, results.faults)
     title = f"{results.verdict}: chaos run {results.id}".strip()
     head = element(
@@ -57,7 +57,9 @@ def _note(text: str) -> Element:
 
 
 def _table(heads: Sequence[str], rows: Sequence[Sequence[Node]], figures: str = "") -> Element:
-    """``figures``: a letter for each column: ``f`` for figures, ``t`` for long text, anything else for words."""
+    """Build a table. ``figures`` has one letter per column: ``f`` for numbers, ``t`` for long text, anything else for
+    short text.
+    """
     kinds = [{"f": "figure", "t": "text"}.get(one, "") for one in figures.ljust(len(heads))]
     head = element(
         "tr", (element("th", text, class_=kind, scope="col") for text, kind in zip(heads, kinds, strict=True))
@@ -80,8 +82,8 @@ def _folded(title: str, *content: Node) -> Element:
 def _head(results: Results, series: Series) -> Element:
     figures = {
         "operations": number(series.outcomes.total()),
-        "unknown outcomes": number(series.outcomes["info"]),
-        "longest time without a success": span(results.longest_gap_s),
+        "indeterminate operations": number(series.outcomes["info"]),
+        "longest downtime": span(results.longest_gap_s),
         "seed": "none" if results.seed is None else str(results.seed),
     }
     about = [results.id, results.started.replace("T", " ").replace("Z", " UTC")]
@@ -103,7 +105,7 @@ def _first(violations: Sequence[Violation]) -> Element | None:
     if not violations:
         return None
     first = violations[0]
-    where = element("a", "See the evidence", href="#contradictions")
+    where = element("a", "See the anomalies", href="#contradictions")
     key = element("span", element("bdi", clipped(first.key)), ": ") if first.key else None
     return element("p", key, element("bdi", clipped(first.reason), class_="words"), ". ", where, class_="why")
 
@@ -119,11 +121,11 @@ def _findings(findings: Sequence[str]) -> Element | None:
 def _over_time(axis: Axis, results: Results, series: Series) -> Element:
     if results.faults:
         note = _note(
-            "A fault lasts until every member serves again and has caught up. Hatched: undone, but recovering."
+            "A fault lasts until every member serves requests and has caught up. Hatched: healed, but still recovering."
         )
         faults = _section("Faults", note, plots.faults(axis, results), _fault_table(results))
     else:
-        faults = _section("Faults", _note("None: nothing was done to the cluster."))
+        faults = _section("Faults", _note("No faults were injected."))
     slices = [
         [
             f"{one.begin:g} s", number(one.acknowledged), number(one.refused), number(one.unknown),
@@ -131,12 +133,12 @@ def _over_time(axis: Axis, results: Results, series: Series) -> Element:
         ]
         for one in series.slices
     ]  # fmt: skip
-    heads = ["from", "acknowledged", "refused", "unknown", "median", "99th percentile"]
+    heads = ["from", "acknowledged", "failed", "indeterminate", "median", "99th percentile"]
     return element(
         "div",
         faults,
         _section("Latency", plots.legend(), plots.latency(axis, series)),
-        _section("Operations a second", plots.rates(axis, series)),
+        _section("Throughput", plots.rates(axis, series)),
         element(
             "div",
             _folded(f"Latency and operations as a table, every {span(series.width)}", _table(heads, slices, "ffffff")),
@@ -146,7 +148,7 @@ def _over_time(axis: Axis, results: Results, series: Series) -> Element:
         if results.roles
         else None,
         element("div", id="cursor", hidden="hidden"),
-        element("p", "Point at a moment to read it.", id="reading", aria_hidden="true"),
+        element("p", "Hover over a plot to see the values at that time.", id="reading", aria_hidden="true"),
         class_="time",
         data_until=series.until,
         data_width=series.width,
@@ -167,7 +169,7 @@ def _fault_table(results: Results) -> Element:
         ]
         for one in results.faults
     ]
-    heads = ["fault", "what", "from", "undone", "recovered"]
+    heads = ["fault", "target", "from", "healed", "recovered"]
     return _folded(f"{several(len(rows), 'fault')} as a table", _table(heads, rows, "  fff"))
 
 
@@ -188,12 +190,12 @@ def _evidence(results: Results, series: Series) -> list[Element]:
     unknown, refused = series.reasons["info"], series.reasons["fail"]
     sections = [
         _section(
-            "Unknown outcomes",
+            "Indeterminate operations",
             _note(
-                "Nobody told the client whether these operations happened. Each may have, or may not: both are allowed."
+                "These operations (info in the history) may or may not have taken effect. The checkers allow both."
             ),
             _reasons(unknown) if unknown else element("p", "None."),
-            _folded(f"{several(series.outcomes['fail'], 'operation')} refused for certain", _reasons(refused))
+            _folded(f"{several(series.outcomes['fail'], 'operation')} that definitely failed", _reasons(refused))
             if refused
             else None,
         )
@@ -209,7 +211,7 @@ def _evidence(results: Results, series: Series) -> list[Element]:
             ]
             for one in results.availability
         ]
-        heads = ["fault", "times", "longest without a success", "median", "first success after healing"]
+        heads = ["fault", "count", "longest downtime", "median", "first success after healing"]
         sections.append(_section("Availability", _table(heads, rows, " ffff")))
     if results.checks:
         rows = [
@@ -219,8 +221,8 @@ def _evidence(results: Results, series: Series) -> list[Element]:
             ]
             for one in results.checks
         ]  # fmt: skip
-        heads = ["promise", "workload", "verdict", "operations judged", "took", "note"]
-        sections.append(_section("What was judged", _table(heads, rows, "t  ff")))
+        heads = ["property", "workload", "verdict", "operations checked", "duration", "note"]
+        sections.append(_section("Checker results", _table(heads, rows, "t  ff")))
     if results.violations:
         sections.append(_violations(results.violations))
     return sections
@@ -230,7 +232,7 @@ def _reasons(reasons: Sequence[Reason]) -> Element:
     rows: list[list[Node]] = [
         [
             number(one.operations),
-            element("span", element("bdi", clipped(one.example)), f" and {several(one.texts - 1, 'text')} with other numbers" if one.texts > 1 else ""),
+            element("span", element("bdi", clipped(one.example)), f" and {several(one.texts - 1, 'variant')} with other numbers" if one.texts > 1 else ""),
             f"{one.first:.1f} s", f"{one.last:.1f} s",
         ]
         for one in reasons
@@ -241,11 +243,11 @@ def _reasons(reasons: Sequence[Reason]) -> Element:
 def _violations(violations: Sequence[Violation]) -> Element:
     more = len(violations) - VIOLATIONS_MAX
     return _section(
-        "Contradictions",
+        "Anomalies",
         element("a", id="contradictions"),
         _note(
-            "Time runs to the right. Bars show in which order operations began and ended, not how long they took; an open "
-            "bar never ended. The contradictory ones are marked."
+            "Time runs to the right. Bars show the order of invocations and completions, not durations. An open "
+            "bar is an indeterminate operation. The operations that show the anomaly are marked."
         ),
         (_violation(one) for one in violations[:VIOLATIONS_MAX]),
         _note(f"and {number(more)} more in results.json") if more > 0 else None,
@@ -261,24 +263,24 @@ def _violation(one: Violation) -> Element:
             str(deed.process), f"{deed.invoked:.6f} s", "never" if deed.completed is None else f"{deed.completed:.6f} s",
             element("bdi", piece.asked(deed)),
             element("bdi", clipped(str(deed.result)) if deed.outcome != "ok" else piece.answered(deed)),
-            "contradiction" if deed in one.witnesses else deed.outcome,
+            "anomaly" if deed in one.witnesses else deed.outcome,
         ]
         for deed in deeds
     ]  # fmt: skip
-    heads = ["process", "began", "ended", "asked", "answered", ""]
+    heads = ["process", "invoked", "completed", "operation", "result", ""]
     return element(
         "article",
         element("h3", "Key ", element("bdi", clipped(one.key))) if one.key else None,
         element("p", element("bdi", clipped(one.reason), class_="words")),
         piece.draw(one) if deeds else None,
-        _folded(f"{several(len(deeds), 'operation')} around it as a table", _table(heads, rows, "fffttt"))
+        _folded(f"{several(len(deeds), 'operation')} near the anomaly as a table", _table(heads, rows, "fffttt"))
         if deeds
         else None,
         class_="violation",
     )
 
 
-# ------------------------------------------------------------------ again
+# ------------------------------------------------------------------ reproduction
 def _again(results: Results) -> Element:
     cluster = results.cluster
     facts: dict[str, str] = {
@@ -295,7 +297,7 @@ def _again(results: Results) -> Element:
     ]
     rows: list[list[Node]] = [[name, element("bdi", value)] for name, value in facts.items() if value]
     return _section(
-        "Run it again",
+        "Reproduce this run",
         element("pre", results.command) if results.command else _note("The command was not recorded."),
         _table(["", ""], rows, " t") if rows else None,
         element(

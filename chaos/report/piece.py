@@ -1,7 +1,7 @@
-"""The smallest piece of a history that shows a violation, drawn: a lane for each process, a bar for each operation.
+"""Draws the operations around a violation as a timeline, with a lane per process and a bar per operation.
 
-Columns are the moments at which an operation began or ended, in their order and as wide as the texts need: what counts
-is which operation was over before another began, and that stays readable whether they took microseconds or minutes.
+The columns are the invocations and completions in order, each as wide as its text needs. What matters is which
+operation completed before another was invoked, and this layout shows that whether they took microseconds or minutes.
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ from chaos.report.words import shown
 
 
 def asked(one: Deed) -> str:
-    """What the client wanted."""
+    """Format an operation's action and argument."""
     return one.action if one.argument is None else f"{one.action} {shown(one.argument)}"
 
 
 def answered(one: Deed, at: int | None = None) -> str:
-    """What it was told."""
+    """Format an operation's result. For a list, ``at`` is the index to show."""
     if one.outcome == "ok":
-        return "done" if one.result is None and one.argument is not None else shown(one.result, at)
-    return "refused" if one.outcome == "fail" else "no answer"
+        return "ok" if one.result is None and one.argument is not None else shown(one.result, at)
+    return "failed" if one.outcome == "fail" else "indeterminate"
 
 
 def draw(violation: Violation) -> Element:
-    """The drawing, wide as it has to be."""
+    """Draw the timeline of a violation. It scrolls horizontally if it is wider than the page."""
     deeds = choose(violation)
     moments = sorted({moment for one in deeds for moment in (one.invoked, end(one))})
-    column = {moment: place for place, moment in enumerate(moments, 2)}  # the first has the names
+    column = {moment: place for place, moment in enumerate(moments, 2)}  # column 1 holds the process names
     at, clock = turning(violation.witnesses), _Clock(moments)
     cells: list[Element] = []
     row = 1
     for process in sorted({one.process for one in deeds}, key=lambda name: (isinstance(name, str), name)):
-        # A process goes on after an operation whose outcome it never learned: that one has a line of its own.
+        # A process continues after an indeterminate operation, so that operation needs its own row.
         stacked = lines((one for one in deeds if one.process == process), lambda one: (one.invoked, end(one)))
         rows = f"grid-row:{row}/span {len(stacked)}"
         cells += [element("i", style=rows), element("div", f"process {process}", class_="process", style=rows)]
@@ -55,7 +55,7 @@ def draw(violation: Violation) -> Element:
 
 
 class _Clock:
-    """Moments since the first of a drawing, in the unit that suits them."""
+    """Formats times relative to the start of a timeline, in a suitable unit."""
 
     def __init__(self, moments: Sequence[float]) -> None:
         self._start = moments[0]
@@ -72,7 +72,7 @@ class _Clock:
 def _bar(one: Deed, place: str, at: int | None, clock: _Clock, *, marked: bool) -> Element:
     return element(
         "div",
-        element("strong", "contradiction") if marked else None,
+        element("strong", "anomaly") if marked else None,
         element("bdi", asked(one)),
         element("bdi", f"→ {answered(one, at)}"),
         element("small", clock(one)),

@@ -1,6 +1,6 @@
-"""Panels over one time axis: faults, latency, rates, and roles.
+"""Plots that share one time axis: faults, latency, throughput and node roles.
 
-A plot is stretched to the width that there is; text stands beside it as HTML, so that it keeps its size.
+A plot is stretched to the available width. Its labels are separate HTML elements, so that they keep their size.
 """
 
 from __future__ import annotations
@@ -19,26 +19,29 @@ from chaos.report.series import COLUMNS, ROWS_A_DECADE, Series, ticks
 from chaos.report.words import clipped, number, several, span
 
 HEIGHT: Final = 100
-"""Of each plot, in its own units."""
+"""The height of each plot in SVG units."""
 DEPTHS: Final = 3
-"""Shades of points: the more operations in a place, the darker."""
+"""The number of shades of points. The more operations fall into a cell, the darker its point."""
 ROLES: Final = ("leader", "follower", "candidate", "down")
-"""Each has its look; any other is written out."""
+"""The roles that have their own style. Any other role is shown as text."""
 FEW: Final = 500
-"""So many points are drawn larger: there is room."""
+"""Up to this many points are drawn larger."""
 LEAST_SHARE: Final = 0.002
-"""Of the time axis, about the width of a line: roles held for less are drawn as the last of them, a gap between faults is closed."""
+"""The smallest fraction of the time axis that is drawn, about one line width.
+
+Shorter roles are merged into the role that follows, and shorter gaps between faults are closed.
+"""
 FAULTS_APART_MAX: Final = 300
-"""Of one kind; more are drawn as the times in which there was one."""
+"""The maximum number of faults of one kind that are drawn separately. More are merged into intervals."""
 LABELLED_MAX: Final = 60
-"""Faults of one kind that get a label; more are named in tooltips and in the table."""
+"""The maximum number of faults of one kind that get labels. More are named only in tooltips and in the table."""
 CHARACTER_SHARE: Final = 0.008
 """Share of the time axis reserved for each character of a label. On a narrow screen labels wrap."""
 _TIME_UNITS: Final = ((3600.0, " h"), (60.0, " min"), (1.0, " s"), (1e-3, " ms"), (1e-6, " µs"))
 
 
 class Axis:
-    """Moments as places from left to right, and what stands behind every plot: round times and faults."""
+    """The time axis. It maps times to horizontal positions and draws the ticks and fault bands behind every plot."""
 
     def __init__(self, until: float, faults: Sequence[Fault]) -> None:
         self.until = until
@@ -46,29 +49,31 @@ class Axis:
         self._bands = merged(map(self.lasted, faults), LEAST_SHARE * until)
 
     def lasted(self, fault: Fault) -> tuple[float, float]:
-        """From when to when: one that was never taken back, or recovered from, lasts until the end."""
+        """Return the start and end of a fault. A fault from which the cluster never recovered lasts until the end of
+        the axis.
+        """
         return fault.begin, fault.end if fault.end is not None and fault.recovered else self.until
 
     def percent(self, moment: float) -> float:
         return round(100 * min(max(moment / self.until, 0.0), 1.0), 3)
 
     def style(self, begin: float, end: float) -> str:
-        """The place of a box from ``begin`` to ``end``."""
+        """Return the CSS position of a box from ``begin`` to ``end``."""
         left = self.percent(begin)
         return f"left:{left:g}%;width:{self.percent(end) - left:.4g}%"
 
     def backdrop(self) -> list[Element]:
-        """Behind a plot."""
+        """Return the fault bands and tick lines that are drawn behind a plot."""
         lines = [element("i", class_="tick", style=f"left:{self.percent(one):g}%") for one in self.ticks[1:]]
         return [element("i", class_="band", style=self.style(*band)) for band in self._bands] + lines
 
     def panel(self, label: Element | str, *content: Element, labels: Iterable[Element] = (), kind: str = "") -> Element:
-        """A plot with its name on the left."""
+        """Build a plot with its label on the left."""
         name = element("div", label, labels, class_="name")
         return element("div", name, element("div", self.backdrop(), content, class_=f"plot {kind}"), class_="panel")
 
     def scale(self) -> Element:
-        """The times, under a group of panels."""
+        """Build the time labels that go under a group of panels."""
         unit, name = next((one for one in _TIME_UNITS if self.ticks[-1] >= 3 * one[0]), _TIME_UNITS[-1])
         marks = [
             element("span", f"{one / unit:g}{'' if place else name}", style=f"left:{self.percent(one):g}%")
@@ -78,7 +83,7 @@ class Axis:
 
 
 def merged(spans: Iterable[tuple[float, float]], least: float) -> list[tuple[float, float]]:
-    """The same moments without overlaps, and without gaps shorter than ``least``."""
+    """Merge intervals that overlap or are separated by at most ``least``."""
     found: list[tuple[float, float]] = []
     for begin, end in sorted(spans):
         if found and begin <= found[-1][1] + least:
@@ -95,7 +100,7 @@ def _svg(*shapes: Element | None) -> Element:
 
 # ----------------------------------------------------------------- faults
 def faults(axis: Axis, results: Results) -> Element:
-    """A lane for each kind of fault, or more where it struck again before it was over."""
+    """Plot the faults, with a lane per kind and extra lanes where they would overlap."""
     lanes = []
     for name in dict.fromkeys(one.name for one in results.faults):
         alike = [one for one in results.faults if one.name == name]
@@ -106,7 +111,7 @@ def faults(axis: Axis, results: Results) -> Element:
             bars = [part for one in line for part in _fault(axis, one)]
             captions = [_caption(axis, one) for one in line if labelled]
             lanes.append(axis.panel("" if place else element("span", name), *bars, *captions, kind="lane faults"))
-    told = "Faults over time; the table below has them all"
+    told = "Faults over time; the table below lists them"
     return element("figure", lanes, axis.scale(), role="group", aria_label=told)
 
 
@@ -115,7 +120,7 @@ def _label(one: Fault) -> str:
 
 
 def _room(axis: Axis, one: Fault) -> tuple[float, float]:
-    """The part of the time axis that a fault's bar and label take; at the right edge the label extends to the left."""
+    """Return the interval that a fault's bar and label occupy. At the right edge, the label extends to the left."""
     begin, end = axis.lasted(one)
     width = min((len(_label(one)) + 2) * CHARACTER_SHARE, 1.0) * axis.until
     left = min(begin, axis.until - width)
@@ -129,7 +134,7 @@ def _caption(axis: Axis, one: Fault) -> Element:
 
 
 def _fault(axis: Axis, one: Fault) -> list[Element]:
-    """The bar of a fault, with the recovery hatched."""
+    """Build the bar of a fault, with the recovery period hatched."""
     now = f"{one.name} {one.what}".strip()
     begin, end = axis.lasted(one)
     bar = element("b", class_="fault", style=axis.style(begin, end), title=f"{now}, {when(one)}", data_now=now)
@@ -137,7 +142,7 @@ def _fault(axis: Axis, one: Fault) -> list[Element]:
 
 
 def when(fault: Fault) -> str:
-    """From when to when it lasted."""
+    """Format the start and end of a fault."""
     if fault.end is None or not fault.recovered:
         return f"from {fault.begin:.1f} s on"
     return f"{fault.begin:.1f} s to {fault.end:.1f} s"
@@ -145,10 +150,10 @@ def when(fault: Fault) -> str:
 
 # ---------------------------------------------------------------- latency
 class _Latencies:
-    """A logarithmic scale from one power of ten to another, the longest at the top."""
+    """A logarithmic latency scale between two powers of ten, with the highest latency at the top."""
 
     def __init__(self, rows: Iterable[int]) -> None:
-        """``rows`` as in :class:`Series`."""
+        """Fit the scale to ``rows``, the latency buckets of :class:`Series`."""
         found = list(rows) or [-3 * ROWS_A_DECADE]
         self._low = math.floor(min(found) / ROWS_A_DECADE)
         self._high = math.floor(max(found) / ROWS_A_DECADE) + 1
@@ -159,18 +164,18 @@ class _Latencies:
         return round(HEIGHT * (1 - share), 1)
 
     def line(self, name: str, series: Series, values: Iterable[float | None]) -> Element:
-        """A line through the middles of the slices, broken where there is no value."""
+        """Draw a line through the centres of the time slices, with a gap where there is no value."""
         steps, joined = "", False
         for place, value in enumerate(values):
             if value is not None:
                 x = min((place + 0.5) * series.width / series.until, 1.0) * COLUMNS
                 point = f"{x:.1f} {self.height(ROWS_A_DECADE * math.log10(value)):g}"
-                steps += f"L{point}" if joined else f"M{point}h0"  # h0: one alone is seen as a point
+                steps += f"L{point}" if joined else f"M{point}h0"  # h0 makes an isolated value visible as a dot
             joined = value is not None
         return element("path", class_=name, d=steps)
 
     def points(self, name: str, places: Iterable[tuple[int, int]]) -> Element:
-        """A point in each place: a line without length, whose round or square end is all that is seen."""
+        """Draw a point in each cell, as a zero-length line of which only the round or square cap is visible."""
         steps, x, y = "M0 0", 0, 0.0
         for column, row in sorted(places):
             height = self.height(row)
@@ -180,7 +185,7 @@ class _Latencies:
 
 
 def latency(axis: Axis, series: Series) -> Element:
-    """Each operation as a point, and the quantiles of what was acknowledged."""
+    """Plot each operation's latency as a point, with the median and p99 of acknowledged operations as lines."""
     scale = _Latencies(row for points in series.points.values() for _, row in points)
     marks = [(scale.height(one * ROWS_A_DECADE), span(10.0**one)) for one in scale.decades]
     few = " few" if sum(map(len, series.points.values())) <= FEW else ""
@@ -193,8 +198,8 @@ def latency(axis: Axis, series: Series) -> Element:
     )
     labels = [element("span", text, style=f"top:{height:g}%") for height, text in marks]
     told = (
-        f"Latency over time. Of {several(series.outcomes['ok'], 'acknowledged operation')} half took at most "
-        f"{span(series.median_s)}, 99 of 100 at most {span(series.slow_s)}, the longest {span(series.slowest_s)}."
+        f"Latency over time. For {several(series.outcomes['ok'], 'acknowledged operation')}, the median was "
+        f"{span(series.median_s)}, the p99 {span(series.slow_s)} and the maximum {span(series.slowest_s)}."
     )
     return element(
         "figure", axis.panel("", drawn, labels=labels, kind="tall"), axis.scale(), role="img", aria_label=told
@@ -202,10 +207,10 @@ def latency(axis: Axis, series: Series) -> Element:
 
 
 def legend() -> Element:
-    """What the marks of the latency plot are."""
+    """Build the legend of the latency plot."""
     marks = {
         "acknowledged": element("path", class_="point ok depth2", d="M20 50h0M50 50h0M80 50h0"),
-        "refused": element("path", class_="point fail", d="M30 50h0M70 50h0"),
+        "failed": element("path", class_="point fail", d="M30 50h0M70 50h0"),
         "median": element("path", class_="median", d="M0 50H100"),
         "99th percentile": element("path", class_="slow", d="M0 50H100"),
     }
@@ -213,7 +218,7 @@ def legend() -> Element:
         name: element("svg", mark, viewBox="0 0 100 100", preserveAspectRatio="none") for name, mark in marks.items()
     }
     return _key(
-        {**samples, "a fault was on": element("span", element("i", class_="band", style="width:100%"), class_="plot")}
+        {**samples, "fault active": element("span", element("i", class_="band", style="width:100%"), class_="plot")}
     )
 
 
@@ -224,7 +229,7 @@ def _key(samples: dict[str, Element]) -> Element:
 
 
 def _by_depth(points: Counter[tuple[int, int]]) -> list[list[tuple[int, int]]]:
-    """The places, from those with few operations to those with many."""
+    """Group the cells into shades, from the fewest operations to the most."""
     most = math.log(max(points.values(), default=1) + 1)
     shades: list[list[tuple[int, int]]] = [[] for _ in range(DEPTHS)]
     for place, count in points.items():
@@ -234,11 +239,11 @@ def _by_depth(points: Counter[tuple[int, int]]) -> list[list[tuple[int, int]]]:
 
 # ------------------------------------------------------------------ rates
 def rates(axis: Axis, series: Series) -> Element:
-    """Operations a second by outcome, each on a scale of its own: a few unknown ones must be seen beside thousands."""
+    """Plot the throughput by outcome. Each has its own scale, so that a few indeterminate operations stay visible."""
     panels = [
         _rate(axis, series, "acknowledged", "ok", [one.acknowledged for one in series.slices]),
-        _rate(axis, series, "refused", "fail", [one.refused for one in series.slices]),
-        _rate(axis, series, "unknown", "info", [one.unknown for one in series.slices]),
+        _rate(axis, series, "failed", "fail", [one.refused for one in series.slices]),
+        _rate(axis, series, "indeterminate", "info", [one.unknown for one in series.slices]),
     ]
     told = "Operations a second by outcome; the table below has the numbers"
     return element("figure", panels, axis.scale(), role="group", aria_label=told)
@@ -260,14 +265,16 @@ def _rate(axis: Axis, series: Series, name: str, outcome: str, counts: Sequence[
 
 # ------------------------------------------------------------------ roles
 def role_legend() -> Element:
-    """How the roles look."""
+    """Build the legend of the roles plot."""
     named = {"leader": "leader, with its term", "follower": "follower", "candidate": "candidate", "down": "down"}
     bar = {role: element("b", class_=f"role {role}", style="left:0;width:100%") for role in named}
     return _key({named[role]: element("span", bar[role], class_="plot") for role in named})
 
 
 def roles(axis: Axis, results: Results) -> Element:
-    """A lane for each node: the leader as a full bar with its term, the others thinner, and a dotted line while it is down."""
+    """Plot a lane per node: a full bar with the term for a leader, thinner bars for other roles, and a dotted line
+    while down.
+    """
     lanes = []
     for node, changes in results.roles.items():
         bars = []

@@ -1,4 +1,4 @@
-"""``results.json``: what the runner knows beside the history. Fields that it does not know here are passed over."""
+"""The schema of ``results.json``, as the report reads it. Unknown fields are ignored."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Judgement: TypeAlias = Literal["ok", "refuted", "unknown"]
 
 
 class Deed(msgspec.Struct, frozen=True):
-    """An operation that a violation shows; the fields are those of ``chaos.history.Operation``."""
+    """An operation that is shown with a violation. The fields are those of ``chaos.history.Operation``."""
 
     process: int | str
     action: str
@@ -24,22 +24,22 @@ class Deed(msgspec.Struct, frozen=True):
     result: Any = None
     invoked: float = 0.0
     completed: float | None = None
-    """None: nobody knows whether it happened."""
+    """The completion time, or None if the outcome is indeterminate."""
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """What no promise allows, and the operations that show it."""
+    """An anomaly that a checker found, with the operations that show it."""
 
     reason: str
     check: str = ""
     key: str = ""
     witnesses: tuple[Deed, ...] = ()
     context: tuple[Deed, ...] = ()
-    """Other operations around them."""
+    """Other operations on the key that are close to the witnesses in time."""
 
 
 class Check(msgspec.Struct, frozen=True):
-    """One judge's verdict on one workload."""
+    """The verdict of one checker on one workload."""
 
     name: str
     verdict: Judgement
@@ -51,21 +51,21 @@ class Check(msgspec.Struct, frozen=True):
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """What was done to the cluster."""
+    """A fault that was injected into the cluster."""
 
     name: str
     begin: float
     end: float | None = None
-    """None: it was never taken back."""
+    """The end of the recovery, or None if the fault was never healed."""
     what: str = ""
     undone: float | None = None
-    """When the nemesis took it back; the cluster recovered from then until ``end``."""
+    """The time at which the nemesis healed the fault. Recovery lasted from then until ``end``."""
     recovered: bool | None = True
-    """False: the runner gave up at ``end``. None: the run was interrupted."""
+    """Whether the cluster recovered. False if the runner gave up at ``end``, and None if the run was interrupted."""
 
 
 class Availability(msgspec.Struct, frozen=True):
-    """How long clients had no success because of one kind of fault."""
+    """The downtime caused by one kind of fault."""
 
     name: str
     times: int | None = None
@@ -75,7 +75,7 @@ class Availability(msgspec.Struct, frozen=True):
 
 
 class Cluster(msgspec.Struct, frozen=True):
-    """What was struck."""
+    """The cluster under test."""
 
     kind: str = ""
     nodes: tuple[str, ...] = ()
@@ -83,7 +83,7 @@ class Cluster(msgspec.Struct, frozen=True):
 
 
 class Results(msgspec.Struct, frozen=True):
-    """The whole file."""
+    """The contents of ``results.json``."""
 
     verdict: Judgement
     format: int = FORMAT
@@ -97,7 +97,7 @@ class Results(msgspec.Struct, frozen=True):
     workloads: tuple[str, ...] = ()
     nemeses: tuple[str, ...] = ()
     load: tuple[float, float] | None = None
-    """From when to when clients worked."""
+    """The start and end time of the client load."""
     healed: float | None = None
     checks: tuple[Check, ...] = ()
     violations: tuple[Violation, ...] = ()
@@ -105,14 +105,14 @@ class Results(msgspec.Struct, frozen=True):
     availability: tuple[Availability, ...] = ()
     longest_gap_s: float | None = None
     roles: dict[str, tuple[tuple[float, str, int | None], ...]] = {}
-    """For each node, from when on it had which role in which term."""
+    """The role changes of each node, as (time, role, term)."""
     logs: dict[str, str] = {}
     findings: tuple[str, ...] = ()
     """Errors that no client should ever see."""
 
 
 def read(path: Path) -> Results:
-    """The results of a run. Raises ValueError, with the path and the place in it, when they are none."""
+    """Load the results of a run. Raise ValueError, naming the file and the field, if they are malformed."""
     try:
         found = msgspec.convert(json.loads(path.read_text(encoding="utf-8")), Results)
     except (ValueError, msgspec.ValidationError) as error:

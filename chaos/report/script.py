@@ -1,6 +1,7 @@
-"""The page's only script: a line that follows the pointer over all panels, with the reading of that moment in words.
+"""The report's only JavaScript: a cursor that follows the pointer across all plots and shows the values at that time.
 
-The page is whole without it. What it tells it takes from the page as text: the table of slices, and the titles of bars.
+The report is complete without it. The script takes its data from the page: the table of time slices and the titles of
+the bars.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ function read(event) {
   reading.textContent = [...numbers, ...struck.map((bar) => bar.dataset.now)].filter(Boolean).join(" · ");
 }
 
-for (const drawing of document.querySelectorAll(".piece")) {  // on a narrow screen the contradiction comes first
+for (const drawing of document.querySelectorAll(".piece")) {  // on a narrow screen, scroll to the anomaly
   const frame = drawing.parentElement, marked = drawing.querySelector(".marked");
   if (marked && marked.offsetLeft + marked.offsetWidth > frame.clientWidth) {
     frame.scrollLeft = marked.offsetLeft - frame.clientWidth / 3;
@@ -47,4 +48,4 @@ time.addEventListener("pointerleave", () => { cursor.hidden = true; reading.text
 """
 
 SOURCE: Final = f"'sha256-{base64.b64encode(hashlib.sha256(SCRIPT.encode()).digest()).decode()}'"
-"""What a Content-Security-Policy calls it: no other script runs in the page."""
+"""The Content-Security-Policy hash of the script. No other script may run in the page."""

@@ -1,6 +1,7 @@
-"""A history in numbers that fit a page, whatever its length: rates, latencies and reasons.
+"""Aggregates a history of any length into a bounded summary: throughput, latencies and error reasons.
 
-An operation counts where it ended; one of unknown outcome, which has no end, where it began.
+An operation is counted at its completion time. An indeterminate operation has none and is counted at its invocation
+time.
 """
 
 from __future__ import annotations
@@ -15,35 +16,35 @@ from typing import Final, NamedTuple
 from chaos.history import NEVER, Operation, Outcome
 
 SLICES_MAX: Final = 120
-"""Slices of time, each with its rates and quantiles."""
+"""The maximum number of time slices, each with its own rates and quantiles."""
 SLICE_LEAST_S: Final = 0.1
-"""A rate over less is chance."""
+"""The minimum width of a slice. Rates over shorter periods are mostly noise."""
 COLUMNS: Final = 600
-"""Places for points on the time axis."""
+"""The number of cells for points along the time axis."""
 ROWS_A_DECADE: Final = 20
-"""Places for points on the latency axis from one power of ten to the next."""
+"""The number of cells for points per power of ten on the latency axis."""
 LATENCY_LEAST_S: Final = 1e-6
 _NUMBERS: Final = re.compile(r"\d+")
 
 
 class Slice(NamedTuple):
-    """What happened in one slice of time."""
+    """The operation counts and latencies of one time slice."""
 
     begin: float
     acknowledged: int
     refused: int
     unknown: int
     median_s: float | None
-    """Of what was acknowledged; None where nothing was."""
+    """The median latency of acknowledged operations, or None if there were none."""
     slow_s: float | None
-    """99 of 100 were as quick."""
+    """The 99th percentile latency of acknowledged operations."""
 
 
 class Reason(NamedTuple):
-    """Why operations had no success."""
+    """A group of failed or indeterminate operations with the same error message."""
 
     example: str
-    """The most frequent text; others differ from it in numbers only."""
+    """The most frequent message of the group. The other messages differ from it only in numbers."""
     texts: int
     operations: int
     first: float
@@ -52,25 +53,27 @@ class Reason(NamedTuple):
 
 @dataclass(slots=True)
 class Series:
-    """All that the page shows of a history."""
+    """The summary of a history that the report plots."""
 
     until: float
     """The end of the time axis, which begins at 0."""
     width: float
-    """Seconds of a slice."""
+    """The width of a slice in seconds."""
     slices: list[Slice]
     outcomes: Counter[Outcome]
     points: dict[Outcome, Counter[tuple[int, int]]]
-    """How many operations ended in a place: column of COLUMNS, and ROWS_A_DECADE * log10(seconds)."""
+    """The number of operations per cell. A cell is a column out of COLUMNS and the row ROWS_PER_DECADE *
+    log10(latency).
+    """
     reasons: dict[Outcome, list[Reason]]
-    """The most frequent first."""
+    """The error reasons by outcome, most frequent first."""
     median_s: float | None = None
     slow_s: float | None = None
     slowest_s: float | None = None
 
 
 def summarize(operations: Sequence[Operation], until: float = 0.0) -> Series:
-    """``until`` extends the time axis beyond the last operation."""
+    """Summarize a history. ``until`` can extend the time axis beyond the last operation."""
     ends = (one.invoked if one.completed == NEVER else one.completed for one in operations)
     until = max(until, max(ends, default=0.0)) or 1.0
     width = max(round_up(until / SLICES_MAX), SLICE_LEAST_S)
@@ -93,12 +96,12 @@ def summarize(operations: Sequence[Operation], until: float = 0.0) -> Series:
 
 @dataclass(slots=True)
 class _Gathered:
-    """What one pass over the operations leaves."""
+    """The counts and latencies that are collected in one pass over the operations."""
 
     until: float
     width: float
     latencies: list[list[float]] = field(init=False)
-    """Of acknowledged operations, by slice."""
+    """The latencies of acknowledged operations, by slice."""
     counts: dict[Outcome, Counter[int]] = field(init=False)
     points: dict[Outcome, Counter[tuple[int, int]]] = field(init=False)
     reasons: dict[Outcome, defaultdict[str, list[float]]] = field(init=False)
@@ -130,18 +133,18 @@ class _Gathered:
 
 
 def quantile(ordered: Sequence[float], share: float) -> float | None:
-    """The least value that is no smaller than this share of them; None of nothing."""
+    """Return the nearest-rank quantile of sorted values, or None if there are no values."""
     return ordered[max(0, math.ceil(share * len(ordered)) - 1)] if ordered else None
 
 
 def round_up(value: float) -> float:
-    """The next of 1, 2 and 5 times a power of ten."""
+    """Round up to 1, 2 or 5 times a power of ten."""
     power = 10.0 ** math.floor(math.log10(value))
     return next(step * power for step in (1, 2, 5, 10) if step * power >= value * (1 - 1e-9))
 
 
 def _grouped(found: dict[str, list[float]]) -> list[Reason]:
-    """Texts that differ in numbers only (ports, entries, times) are one reason."""
+    """Group messages that differ only in numbers, such as ports, log indexes and times, into one reason."""
     alike: defaultdict[str, list[str]] = defaultdict(list)
     for text in found:
         alike[_NUMBERS.sub("0", text)].append(text)
@@ -154,7 +157,7 @@ def _grouped(found: dict[str, list[float]]) -> list[Reason]:
 
 
 def ticks(until: float, most: int = 8) -> list[float]:
-    """Round moments from 0 on, at most so many and one."""
+    """Return round times for axis ticks, starting at 0 and spanning at most ``most`` intervals."""
     steps: Iterable[float] = (1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1200, 1800, 3600, 7200, 14400, 43200, 86400)
     step = next((one for one in steps if until / one <= most), 0.0) if until > most / 2 else 0.0
     step = step or round_up(until / most)

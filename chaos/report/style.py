@@ -1,4 +1,4 @@
-"""How the page looks: inline, because the file must open without a network."""
+"""The report's CSS. It is inlined, because the file must open without a network."""
 
 from __future__ import annotations
 

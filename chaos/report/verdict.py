@@ -1,4 +1,4 @@
-"""The verdict on a run in a sentence for somebody who does not know how it was judged."""
+"""Summarizes the result of a run in one sentence, for a reader who does not know the checkers."""
 
 from __future__ import annotations
 
@@ -10,49 +10,49 @@ from chaos.report.series import Series
 from chaos.report.words import number, several
 
 KINDS_NAMED_MAX: Final = 3
-"""More kinds of faults are only counted: the sentence shall stay one."""
+"""With more kinds of faults than this, the sentence only counts them."""
 _HAPPENED: Final = {
-    "partition": "the network was cut",
+    "partition": "the network was partitioned",
     "kill": "nodes were killed",
-    "pause": "nodes were frozen",
+    "pause": "nodes were paused",
     "power": "the power failed",
 }
-"""Kinds of faults that have words of their own; any other is called by its name."""
+"""The phrases for common kinds of faults. Any other kind is referred to by its name."""
 _ORDER: Final = frozenset({"linearizable"})
-"""Checks that judge the order of all operations; others promise something else."""
+"""The checks that verify the order of all operations. Other checks verify different properties."""
 
 
 def sentence(results: Results, series: Series) -> str:
-    """What the run showed."""
+    """Return the headline of the report."""
     operations = several(series.outcomes.total(), "operation")
     decisive = {one.name for one in results.checks if one.verdict == results.verdict}
     ordered = not decisive or bool(decisive & _ORDER)
     if results.verdict == "refuted":
-        what = "data was lost, repeated or seen out of order" if ordered else "a promise was broken"
-        return f"REFUTED: {what} {_times(len(results.violations) or 1)} in {operations}{_meanwhile(results)}."
+        what = "data was lost, repeated or seen out of order" if ordered else "a property was violated"
+        return f"INVALID: {what} {_times(len(results.violations) or 1)} in {operations}{_meanwhile(results)}."
     if results.verdict == "unknown":
-        reason = _notes(results) or "the history could not be judged in time"
-        return f"UNKNOWN: {reason}. What was judged of {operations} holds no contradiction{_meanwhile(results)}."
+        reason = _notes(results) or "the history could not be checked in time"
+        return f"UNKNOWN: {reason}. The checked part of {operations} contains no anomaly{_meanwhile(results)}."
     if not series.outcomes["ok"]:
         return f"Nothing was acknowledged in {operations}, so there was nothing to lose: this run shows nothing."
     if ordered:
         return f"No acknowledged write was lost or seen out of order in {operations}{_meanwhile(results)}."
-    return f"Every promise that was checked was kept in {operations}{_meanwhile(results)}."
+    return f"All checked properties held in {operations}{_meanwhile(results)}."
 
 
 def _notes(results: Results) -> str:
-    """What the judges say who came to no verdict."""
+    """Return the notes of the checkers whose result is unknown."""
     undecided = [one for one in results.checks if one.verdict == "unknown"]
-    return "; ".join(f"{one.workload or one.name} {one.note or 'could not be judged in time'}" for one in undecided)
+    return "; ".join(f"{one.workload or one.name} {one.note or 'could not be checked in time'}" for one in undecided)
 
 
 def _meanwhile(results: Results) -> str:
-    """``, while the leader was killed 6 times``."""
+    """Return a clause that describes the faults, such as ``, while the leader was killed 6 times``."""
     kinds = Counter(one.name for one in results.faults)
     if not kinds:
         return ""
     if len(kinds) > KINDS_NAMED_MAX:
-        return f", while {number(kinds.total())} faults of {len(kinds)} kinds struck"
+        return f", while {number(kinds.total())} faults of {len(kinds)} kinds were injected"
     told = [f"{_what(results, name)} {_times(count)}" for name, count in kinds.items()]
     return ", while " + (told[0] if len(told) == 1 else f"{', '.join(told[:-1])} and {told[-1]}")
 
@@ -60,11 +60,11 @@ def _meanwhile(results: Results) -> str:
 def _what(results: Results, name: str) -> str:
     if name == "kill" and all(_struck_leader(results, one) for one in results.faults if one.name == name):
         return "the leader was killed"
-    return _HAPPENED.get(name, f"the fault “{name}” struck")
+    return _HAPPENED.get(name, f"the fault “{name}” was injected")
 
 
 def _struck_leader(results: Results, fault: Fault) -> bool:
-    """Whether the fault names the leader, or a node that led when it began."""
+    """Return whether the fault targeted the leader, or a node that was the leader when the fault began."""
     named = fault.what.split()
     before = {
         node: [role for begin, role, _ in changes if begin < fault.begin][-1:]

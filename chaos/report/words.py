@@ -1,4 +1,4 @@
-"""Numbers, times and users' values as short text."""
+"""Formats numbers, durations and client values as short text."""
 
 from __future__ import annotations
 
@@ -8,30 +8,30 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 VALUE_CHARACTERS: Final = 48
-"""Of a longer text the beginning and the length are shown;"""
+"""The maximum number of characters shown of a value. A longer value is truncated and its length is given."""
 VALUES_SHOWN: Final = 3
-"""of a longer list so many values."""
+"""The maximum number of elements shown of a list."""
 TEXT_CHARACTERS: Final = 400
-"""Of a reason or an error: some carry the value that they are about."""
+"""The maximum number of characters shown of a reason or an error, which may contain a large value."""
 _UNITS: Final = ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs"))
 
 
 def number(value: float) -> str:
-    """1234567 as 1,234,567."""
+    """Format a number with thousands separators, such as 1,234,567."""
     return f"{value:,.0f}"
 
 
 def several(count: int, one: str, many: str = "") -> str:
-    """``3 nodes``, ``1 node``."""
+    """Format a count with a singular or plural noun, such as ``1 node`` or ``3 nodes``."""
     return f"{number(count)} {one if count == 1 else many or one + 's'}"
 
 
 def span(seconds: float | None) -> str:
-    """How long something took, with two or three digits that count."""
+    """Format a duration with two or three significant digits."""
     if seconds is None:
         return "not measured"
     if not math.isfinite(seconds):
-        return "without end"
+        return "unbounded"
     if seconds >= 120:
         minutes, rest = divmod(round(seconds), 60)
         return f"{minutes} min {rest} s" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"
@@ -41,17 +41,17 @@ def span(seconds: float | None) -> str:
 
 
 def plain(value: Any) -> str:
-    """A setting or a version: text as it is, anything else as JSON."""
+    """Format a setting or a version: a string unchanged, and any other value as JSON."""
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str)
 
 
 def clipped(text: str) -> str:
-    """The beginning of a long text."""
+    """Truncate a long text and append its length."""
     return text if len(text) <= TEXT_CHARACTERS else f"{text[:TEXT_CHARACTERS]}… ({number(len(text))} characters)"
 
 
 def shown(value: Any, at: int | None = None) -> str:
-    """What a client wrote or read: text in quotes, ``nothing`` for none. ``at``: the place in a list that matters."""
+    """Format a value that a client wrote or read. For a long list, ``at`` is the index to show."""
     if value is None:
         return "nothing"
     if isinstance(value, list | tuple):
@@ -66,7 +66,7 @@ def shown(value: Any, at: int | None = None) -> str:
 def _shown_list(values: Sequence[Any], at: int | None) -> str:
     if len(values) <= VALUES_SHOWN:
         return f"[{', '.join(map(shown, values))}]"
-    middle = len(values) if at is None else at  # what was added last is what most replies are about
+    middle = len(values) if at is None else at  # most replies concern the latest elements
     first = max(0, min(middle - VALUES_SHOWN // 2, len(values) - VALUES_SHOWN))
     last = first + VALUES_SHOWN
     inside = ", ".join(map(shown, values[first:last]))

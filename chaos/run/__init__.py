@@ -1,1 +1,1 @@
-"""`raftkv chaos`: clients work, a nemesis strikes, a judge decides, and a report says what happened."""
+"""`raftkv chaos`: runs a workload while a nemesis injects faults, checks the history and writes a report."""

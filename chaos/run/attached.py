@@ -1,4 +1,4 @@
-"""Clusters that are there already: of processes anywhere, or of containers on this machine."""
+"""Targets for existing clusters: nodes at given addresses, or Docker Compose containers on this machine."""
 
 from __future__ import annotations
 
@@ -20,20 +20,25 @@ from raftkv.config_values import split_address
 from raftkv.errors import ConfigError
 
 NODE: Final = re.compile(r"n\d+")
-"""What the services of nodes are called in a compose file."""
+"""The pattern of the service names of nodes in a compose file."""
 CLIENT_PORT: Final = "7379/tcp"
 TOXIPROXY_PORT: Final = "8474/tcp"
 
 
 class Attached:
-    """A cluster anywhere: commands, faults of links if they go through a toxiproxy, and whatever ``on_fault`` does."""
+    """An existing cluster at given addresses. It supports command faults, and link faults if its links go through a
+    toxiproxy.
+    """
 
     kind: str = "attached"
 
     def __init__(
         self, addresses: Sequence[str], password: str = "", toxiproxy: str = "", user: str = "", node_log: str = ""
     ) -> None:
-        """``node_log`` is the path of the log files, with ``{node}`` for the id. Raises ConfigError when no node answers."""
+        """Connect to the cluster. Raise ConfigError if no node replies.
+
+        ``node_log`` is the path of the log files, with ``{node}`` as a placeholder for the node id.
+        """
         self._node_log = node_log
         self.abilities: frozenset[Ability] = frozenset({"commands", "links"} if toxiproxy else {"commands"})
         self._mesh = Mesh.found(toxiproxy) if toxiproxy else None
@@ -43,7 +48,7 @@ class Attached:
         found = [self._fields(place, "node") for place in range(len(self.addresses))]
         if not any(found):
             raise ConfigError(
-                f"no raftkv node answers at {', '.join(self.addresses)}: is it there, and are user and password right? Does it need --tls, or other certificates?"
+                f"no raftkv node answers at {', '.join(self.addresses)}; check that it is running, and check the user, the password, --tls and the certificates"
             )
         self.names: Sequence[str] = [
             (one or {}).get("node", address) for one, address in zip(found, self.addresses, strict=True)
@@ -61,7 +66,7 @@ class Attached:
 
     @property
     def links(self) -> Mesh:
-        assert self._mesh is not None, "a nemesis of links got a cluster without proxies"
+        assert self._mesh is not None, "a network nemesis needs a cluster with proxies"
         return self._mesh
 
     def kill(self, *places: int) -> None:
@@ -114,21 +119,25 @@ class Attached:
         for name in self.names if self._node_log else ():
             try:
                 shutil.copyfile(self._log_of(name), folder / f"{name}.log")
-            except OSError as error:  # the verdict must not be lost over a log
+            except OSError as error:  # a missing log must not cost the verdict
                 print(f"raftkv chaos: --node-log: no log of {name}: {error}", file=sys.stderr)
             else:
                 saved.append(name)
         return saved
 
     def close(self) -> None:
-        """It is not ours to end."""
+        """Do nothing: the run did not start this cluster, so it does not stop it."""
 
 
 class Containers(Attached):
-    """Those of a compose project on this machine, whose services are called n1, n2, ...; and its toxiproxy, if it has one."""
+    """The local containers of a compose project whose services are named n1, n2, ..., and its toxiproxy if it
+    has one.
+    """
 
     def __init__(self, project: str, password: str = "", user: str = "") -> None:
-        """``project``: its name; empty for the only one. Raises ConfigError."""
+        """Find the containers of ``project``, or of the only project if the name is empty. Raise ConfigError on
+        failure.
+        """
         services = _services(project)
         nodes = sorted((name for name in services if NODE.fullmatch(name)), key=lambda name: int(name[1:]))
         self._containers = [services[name] for name in nodes]
@@ -184,7 +193,7 @@ class Containers(Attached):
             if logfile := dict(one.partition("=")[::2] for one in variables).get("RAFTKV_LOGFILE"):
                 try:
                     _docker("cp", f"{container}:{logfile}", str(log.resolve()))
-                except ConfigError as error:  # the verdict must not be lost over a log
+                except ConfigError as error:  # a missing log must not cost the verdict
                     print(f"raftkv chaos: {error}", file=sys.stderr)
             with log.open("a", encoding="utf-8") as file:
                 file.write(_docker("logs", container, also_errors=True))
@@ -192,7 +201,7 @@ class Containers(Attached):
 
 
 def _docker(*words: str, also_errors: bool = False) -> str:
-    """What docker prints. Raises ConfigError when it fails."""
+    """Run docker and return its output. Raise ConfigError if it fails."""
     try:
         done = subprocess.run(["docker", *words], capture_output=True, text=True, check=False)
     except OSError as error:
@@ -203,7 +212,7 @@ def _docker(*words: str, also_errors: bool = False) -> str:
 
 
 def _services(project: str) -> dict[str, str]:
-    """Service to container, of a compose project that runs nodes."""
+    """Return the container id of each service of a compose project that runs nodes."""
     lines = _docker(
         "ps", "--format", '{{.ID}} {{.Label "com.docker.compose.project"}} {{.Label "com.docker.compose.service"}}'
     )
@@ -218,13 +227,13 @@ def _services(project: str) -> dict[str, str]:
     if project or len(running) != 1:
         which = ", ".join(sorted(running)) or "none"
         raise ConfigError(
-            f"--cluster compose[:PROJECT]: compose projects that run services n1, n2, ... are here: {which}"
+            f"--cluster compose[:PROJECT]: name one of the running projects with services n1, n2, ...: {which}"
         )
     return next(iter(running.values()))
 
 
 def _published(container: str, port: str) -> str:
-    """host:port on this machine."""
+    """Return the host:port at which a container's port is published on this machine."""
     ports = json.loads(_docker("inspect", "--format", "{{json .NetworkSettings.Ports}}", container))
     found = (ports.get(port) or [None])[0]
     if found is None:

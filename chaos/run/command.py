@@ -1,4 +1,4 @@
-"""The options of ``raftkv chaos``. They stand apart from what they start, so that ``raftkv --help`` need not load it."""
+"""The options of ``raftkv chaos``. They are separate from the runner so that ``raftkv --help`` does not import it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import typer
 from raftkv.cli.tls_options import connects
 
 app = typer.Typer(
-    help="Let clients work on a cluster while it is broken, and judge what they were told.", no_args_is_help=True
+    help="Run Jepsen-style tests: inject faults into a cluster under load and check the history.", no_args_is_help=True
 )
 EXIT_CODES: Final = {"ok": 0, "refuted": 1, "unknown": 3}
 
@@ -21,50 +21,50 @@ EXIT_CODES: Final = {"ok": 0, "refuted": 1, "unknown": 3}
 @connects
 def run(
     workload: Annotated[
-        str, typer.Option("--workload", "-w", metavar="NAME,...", help="What clients do; see `raftkv chaos list`. Or all.")
+        str, typer.Option("--workload", "-w", metavar="NAME,...", help="Workloads to run, or all; see `raftkv chaos list`.")
     ] = "append",
     nemesis: Annotated[
         str,
-        typer.Option("--nemesis", "-n", metavar="NAME,...", help="What is broken; see `raftkv chaos list`. Or all, none."),
+        typer.Option("--nemesis", "-n", metavar="NAME,...", help="Faults to inject, or all, or none; see `raftkv chaos list`."),
     ] = "partition,kill",
-    seconds: Annotated[float, typer.Option("--time", metavar="SECONDS", min=1, help="How long clients work. The last fault and its recovery may extend it.")] = 60.0,
-    concurrency: Annotated[int, typer.Option("--concurrency", min=1, max=90, help="Clients; each workload gets at least one.")] = 20,
+    seconds: Annotated[float, typer.Option("--time", metavar="SECONDS", min=1, help="Duration of the load. The last fault and its recovery may extend it.")] = 60.0,
+    concurrency: Annotated[int, typer.Option("--concurrency", min=1, max=90, help="Number of clients; each workload gets at least one.")] = 20,
     plain: Annotated[
         bool,
         typer.Option("--plain", help="Use only redis-py clients, which never retry. Under kill-leader and kill-follower, also check that clients of surviving nodes get no unknown outcome."),
     ] = False,
     cluster: Annotated[
         str,
-        typer.Option("--cluster", metavar="dev|compose|HOST:PORT,...", help="dev: nodes of its own. compose: containers that run here, or compose:PROJECT. Or yours."),
+        typer.Option("--cluster", metavar="dev|compose|HOST:PORT,...", help="dev: start a temporary cluster. compose or compose:PROJECT: use local containers. Or the addresses of your cluster."),
     ] = "dev",
-    nodes: Annotated[int, typer.Option("--nodes", min=1, max=9, help="Of a cluster of its own.")] = 3,
-    user: Annotated[str, typer.Option("--user", envvar="RAFTKV_USER", help="An admin of your cluster.")] = "",
-    password: Annotated[str, typer.Option("--password", "-a", envvar="RAFTKV_PASSWORD", help="Of your cluster.")] = "",
+    nodes: Annotated[int, typer.Option("--nodes", min=1, max=9, help="Number of nodes of a dev cluster.")] = 3,
+    user: Annotated[str, typer.Option("--user", envvar="RAFTKV_USER", help="An admin user of your cluster.")] = "",
+    password: Annotated[str, typer.Option("--password", "-a", envvar="RAFTKV_PASSWORD", help="The password for your cluster.")] = "",
     seed: Annotated[
-        int | None, typer.Option("--seed", help="Chooses faults and operations; the run prints it. Default: a new one.")
+        int | None, typer.Option("--seed", help="Random seed for faults and operations; the run prints it. Default: random.")
     ] = None,
     toxiproxy: Annotated[
-        str, typer.Option("--toxiproxy", metavar="URL", help="One that runs. With nodes of its own: default is a new one. With yours: their links go through it.")
+        str, typer.Option("--toxiproxy", metavar="URL", help="A running toxiproxy. A dev cluster starts its own by default. For your cluster, the toxiproxy that its links go through.")
     ] = "",
     other: Annotated[
-        str, typer.Option("--other", metavar="DIR", help="Source of another version of raftkv, for --nemesis upgrade.")
+        str, typer.Option("--other", metavar="DIR", help="Source tree of another version of raftkv, for --nemesis upgrade.")
     ] = "",
     on_fault: Annotated[
         str,
         typer.Option(
             "--on-fault", metavar="COMMAND",
-            help="Run this at each begin and end of a fault, with CHAOS_PHASE, CHAOS_FAULT and CHAOS_WHAT in its environment.",
+            help="Shell command to run at the start and end of each fault, with CHAOS_PHASE, CHAOS_FAULT and CHAOS_WHAT in its environment.",
         ),
     ] = "",
     node_log: Annotated[
         str, typer.Option("--node-log", metavar="PATH", help="With --cluster HOST:PORT,...: log files to keep with the run. {node} stands for a node's id.")
     ] = "",
-    runs: Annotated[Path, typer.Option("--runs", metavar="DIR", help="Each run leaves a directory there.")] = Path("runs"),
+    runs: Annotated[Path, typer.Option("--runs", metavar="DIR", help="Each run saves its results in a subdirectory of DIR.")] = Path("runs"),
 ) -> None:  # fmt: skip
-    """Run clients against a cluster while faults strike, then judge all that they were told.
+    """Run clients against a cluster while injecting faults, then check the history.
 
-    Leaves history.jsonl, results.json, report.html and the nodes' logs. Exit code 0: no promise was broken; 1: one was, or
-    the cluster did not recover; 2: the run could not start; 3: unknown, because some of it could not be checked.
+    Writes history.jsonl, results.json, report.html and the nodes' logs. Exit code 0: valid; 1: invalid, or the cluster
+    did not recover; 2: the run could not start; 3: unknown, because part of the history could not be checked.
     """
     from chaos.run.start import Wishes, start
     from raftkv.errors import RaftKVError
@@ -83,8 +83,8 @@ def run(
 
 @app.command("check")
 def check(
-    file: Annotated[Path, typer.Argument(help="history.jsonl of a run or in the same form; or history.edn of Jepsen.")],
-    within: Annotated[float, typer.Option("--within", metavar="SECONDS", min=1, help="What is left then is unknown.")] = 600.0,
+    file: Annotated[Path, typer.Argument(help="A history in the format of history.jsonl, or a Jepsen history.edn.")],
+    within: Annotated[float, typer.Option("--within", metavar="SECONDS", min=1, help="Time limit. Keys that are not checked by then are unknown.")] = 600.0,
 ) -> None:  # fmt: skip
     """Check a saved history.
 
@@ -103,17 +103,19 @@ def check(
 
 @app.command("table")
 def table(
-    seconds: Annotated[float, typer.Option("--time", metavar="SECONDS", min=1, help="Of each run.")] = 60.0,
+    seconds: Annotated[float, typer.Option("--time", metavar="SECONDS", min=1, help="Duration of each run.")] = 60.0,
     times: Annotated[int, typer.Option("--times", min=1, help="Runs for each group of faults.")] = 3,
     nemesis: Annotated[
-        str, typer.Option("--nemesis", "-n", metavar="NAME,...", help="Groups to run; default: all there are.")
+        str, typer.Option("--nemesis", "-n", metavar="NAME,...", help="Groups to run; default: all.")
     ] = "",
     document: Annotated[
         Path | None, typer.Option("--document", metavar="FILE", help="Write the table into this Markdown file, between <!-- chaos: begin --> and <!-- chaos: end -->.")
     ] = None,
-    runs: Annotated[Path, typer.Option("--runs", metavar="DIR", help="Each run leaves a directory there.")] = Path("runs"),
+    runs: Annotated[Path, typer.Option("--runs", metavar="DIR", help="Each run saves its results in a subdirectory of DIR.")] = Path("runs"),
 ) -> None:  # fmt: skip
-    """Run every workload under every kind of fault, and print how long nobody was served. Exit codes as of `run`."""
+    """Run every workload under every kind of fault and print a table of downtimes. Exit codes are the same as for
+    `run`.
+    """
     from chaos.document import Place
     from chaos.run import table as made
     from raftkv.errors import RaftKVError
@@ -135,12 +137,12 @@ def table(
 def plants(
     name: Annotated[str, typer.Option("--name", metavar="NAME", help="Run only this bug; an unknown name lists them all.")] = "",
     runs: Annotated[
-        Path, typer.Option("--runs", metavar="DIR", help="What was not caught leaves its last run there.")
+        Path, typer.Option("--runs", metavar="DIR", help="Where the last run of each undetected bug is kept.")
     ] = Path("runs/plants"),
 ) -> None:  # fmt: skip
-    """Show that the judges can fail: run clusters with known bugs in them, until each is caught.
+    """Test the checkers: run clusters with injected bugs until each bug is detected.
 
-    Exit code 1 when one was not.
+    Exit code 1 if a bug was not detected.
     """
     from chaos.run.planted import catch_all
     from raftkv.errors import RaftKVError
@@ -156,7 +158,7 @@ def plants(
 
 @app.command("list")
 def list_() -> None:
-    """Say what each workload and each nemesis is for."""
+    """List the workloads and nemeses."""
     from chaos.run.nemeses import NEMESES
     from chaos.workloads import WORKLOADS
 
@@ -168,6 +170,6 @@ def list_() -> None:
 
 
 def _as_typed(password: str) -> str:
-    """The command line for the report, which people pass on."""
+    """Return the command line for the report, with the password masked because reports are shared."""
     hidden = {form + password: f"{form}PASSWORD" for form in ("", "-a", "--password=") if password}
     return shlex.join(["raftkv", *(hidden.get(word, word) for word in sys.argv[1:])])

@@ -1,4 +1,4 @@
-"""Checks that a failover is invisible to the plain clients of the nodes that survive it."""
+"""Checks that a failover is invisible to redis-py clients that are connected to the surviving nodes."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from chaos.run.results import Fault
 
 PROMISE: Final = "plain clients of surviving nodes get no unknown outcome"
 KILLS: Final = frozenset({"kill-leader", "kill-follower"})
-"""Faults that end one node, which they name. Under other faults a request may legitimately time out."""
+"""The faults that kill a single, named node. Under other faults a request may legitimately time out."""
 NODES_MIN: Final = 3
 
 
 def applies(nemeses: Sequence[Nemesis], nodes: int) -> bool:
-    """Whether a majority keeps running throughout a run with these faults."""
+    """Return whether the check applies, which requires that a majority keeps running under these nemeses."""
     return nodes >= NODES_MIN and KILLS.issuperset(one.name for one in nemeses)
 
 
 def noticed(doubts: Iterable[tuple[float, Doubt]], faults: Sequence[Fault], names: Mapping[str, str]) -> list[str]:
-    """Describe each unknown outcome other than a broken connection to a node that had been killed.
+    """Describe each indeterminate result, except broken connections to a node that had been killed.
 
     ``names`` maps the nodes' addresses to their names.
     """

@@ -1,7 +1,7 @@
-"""What happens to a cluster while it is used: each fault is a function that strikes, says whom, and then heals.
+"""The nemeses. Each is a generator that injects a fault, yields a description of its target, and then heals the fault.
 
-``yield`` is the time that a fault lasts: what stands before it begins the fault, what stands behind it ends it. A name such
-as ``partition`` stands for all that begin with it.
+The fault lasts while the generator is suspended at ``yield``. A name such as ``partition`` selects all nemeses whose
+names begin with ``partition-``.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ NEMESES: Final[dict[str, Nemesis]] = {}
 
 
 def nemesis(name: str, about: str, needs: Ability) -> Callable[[Strike], Strike]:
-    """Declare one."""
+    """Return a decorator that registers a nemesis."""
 
     def declare(strike: Strike) -> Strike:
         NEMESES[name] = Nemesis(name, about, needs, contextmanager(strike))
@@ -44,9 +44,9 @@ def nemesis(name: str, about: str, needs: Ability) -> Callable[[Strike], Strike]
 
 
 def chosen(names: str) -> list[Nemesis]:
-    """Those of ``partition,kill-leader``; ``all`` and ``none`` are words. Raises ConfigError for one that does not exist.
+    """Resolve a list such as ``partition,kill-leader``, ``all`` or ``none``. Raise ConfigError for an unknown name.
 
-    ``all`` leaves out what needs another version.
+    ``all`` excludes the nemeses that need another version of raftkv.
     """
     found: dict[str, Nemesis] = {}
     for name in filter(None, names.split(",")):
@@ -65,7 +65,7 @@ def chosen(names: str) -> list[Nemesis]:
 
 # ---------------------------------------------------------------- links
 def _apart(target: Target, *sides: list[int]) -> str:
-    """Nobody hears anybody of another side; connections stay open."""
+    """Drop all traffic between the sides, leaving the connections open, and return a description of the partition."""
     for side in sides:
         for other in sides:
             if side is not other:
@@ -75,35 +75,35 @@ def _apart(target: Target, *sides: list[int]) -> str:
     return " | ".join(" ".join(target.names[one] for one in side) for side in sides)
 
 
-@nemesis("partition-leader", "the leader hears nobody, and nobody hears it", "links")
+@nemesis("partition-leader", "isolates the leader from all other nodes", "links")
 def _partition_leader(target: Target, _rng: Random) -> Iterator[str]:
     leader = target.leader()
     yield _apart(target, [leader], target.others(leader))
     target.links.heal()
 
 
-@nemesis("partition-follower", "the same with one that does not lead", "links")
+@nemesis("partition-follower", "isolates a follower from all other nodes", "links")
 def _partition_follower(target: Target, rng: Random) -> Iterator[str]:
     one = rng.choice(target.others(target.leader()))
     yield _apart(target, [one], target.others(one))
     target.links.heal()
 
 
-@nemesis("partition-halves", "two groups that do not hear each other", "links")
+@nemesis("partition-halves", "splits the cluster into two random halves", "links")
 def _partition_halves(target: Target, rng: Random) -> Iterator[str]:
     nodes = rng.sample(target.present, len(target.present))
     yield _apart(target, nodes[: len(nodes) // 2], nodes[len(nodes) // 2 :])
     target.links.heal()
 
 
-@nemesis("partition-bridge", "two groups, and one node that hears both", "links")
+@nemesis("partition-bridge", "splits the cluster into two halves that both reach one bridge node", "links")
 def _partition_bridge(target: Target, rng: Random) -> Iterator[str]:
     bridge, *nodes = rng.sample(target.present, len(target.present))
     yield f"{_apart(target, nodes[: len(nodes) // 2], nodes[len(nodes) // 2 :])}, both hear {target.names[bridge]}"
     target.links.heal()
 
 
-@nemesis("partition-oneway", "the leader is heard by nobody, but hears all; or the other way round", "links")
+@nemesis("partition-oneway", "drops either all outgoing or all incoming peer traffic of the leader", "links")
 def _partition_oneway(target: Target, rng: Random) -> Iterator[str]:
     leader = target.leader()
     name, mute = target.names[leader], rng.random() < 0.5
@@ -114,7 +114,7 @@ def _partition_oneway(target: Target, rng: Random) -> Iterator[str]:
     target.links.heal()
 
 
-@nemesis("clients-cut", "clients do not reach one node", "links")
+@nemesis("clients-cut", "makes one node unreachable for clients", "links")
 def _clients_cut(target: Target, rng: Random) -> Iterator[str]:
     name = target.names[rng.choice(target.present)]
     target.links.reset("clients", name)
@@ -123,7 +123,7 @@ def _clients_cut(target: Target, rng: Random) -> Iterator[str]:
 
 
 def _on_links(target: Target, rng: Random, change: Callable[[str, str], None]) -> str:
-    """Do something to all links from and to one node."""
+    """Apply ``change`` to all links from and to a random node, and return that node's name."""
     name = target.names[rng.choice(target.present)]
     for other in target.names:
         if other != name:
@@ -132,26 +132,26 @@ def _on_links(target: Target, rng: Random, change: Callable[[str, str], None]) -
     return name
 
 
-@nemesis("slow", "what one node says and hears arrives 100 ms late, give or take 50", "links")
+@nemesis("slow", "delays one node's peer traffic by 100 ms, with 50 ms of jitter", "links")
 def _slow(target: Target, rng: Random) -> Iterator[str]:
     yield _on_links(target, rng, lambda source, to: target.links.slow(source, to, 100, 50))
     target.links.heal()
 
 
-@nemesis("throttled", "one node's links carry 64 kB a second", "links")
+@nemesis("throttled", "limits one node's peer links to 64 kB/s", "links")
 def _throttled(target: Target, rng: Random) -> Iterator[str]:
     yield _on_links(target, rng, lambda source, to: target.links.throttle(source, to, 64))
     target.links.heal()
 
 
-@nemesis("lossy", "one node's connections break again and again", "links")
+@nemesis("lossy", "repeatedly breaks one node's peer connections", "links")
 def _lossy(target: Target, rng: Random) -> Iterator[str]:
     yield _on_links(target, rng, lambda source, to: target.links.flaky(source, to, 50_000))
     target.links.heal()
 
 
 # ---------------------------------------------------------------- processes
-@nemesis("kill-leader", "the leader is killed (SIGKILL) and starts again", "processes")
+@nemesis("kill-leader", "kills the leader (SIGKILL) and restarts it", "processes")
 def _kill_leader(target: Target, _rng: Random) -> Iterator[str]:
     leader = target.leader()
     target.kill(leader)
@@ -159,7 +159,7 @@ def _kill_leader(target: Target, _rng: Random) -> Iterator[str]:
     target.start(leader)
 
 
-@nemesis("kill-follower", "one that does not lead is killed and starts again", "processes")
+@nemesis("kill-follower", "kills a follower and restarts it", "processes")
 def _kill_follower(target: Target, rng: Random) -> Iterator[str]:
     one = rng.choice(target.others(target.leader()))
     target.kill(one)
@@ -167,7 +167,7 @@ def _kill_follower(target: Target, rng: Random) -> Iterator[str]:
     target.start(one)
 
 
-@nemesis("kill-all", "all are killed at once and start again", "processes")
+@nemesis("kill-all", "kills all nodes at once and restarts them", "processes")
 def _kill_all(target: Target, _rng: Random) -> Iterator[str]:
     nodes = target.present
     target.kill(*nodes)
@@ -176,7 +176,7 @@ def _kill_all(target: Target, _rng: Random) -> Iterator[str]:
         target.start(one)
 
 
-@nemesis("pause-leader", "the leader stands still (SIGSTOP), for longer than an election and than a lock", "processes")
+@nemesis("pause-leader", "pauses the leader (SIGSTOP) for longer than the election timeout and a lock's TTL", "processes")
 def _pause_leader(target: Target, _rng: Random) -> Iterator[str]:
     leader = target.leader()
     target.pause(leader)
@@ -184,7 +184,7 @@ def _pause_leader(target: Target, _rng: Random) -> Iterator[str]:
     target.resume(leader)
 
 
-@nemesis("pause-all", "all stand still at once", "processes")
+@nemesis("pause-all", "pauses all nodes at once", "processes")
 def _pause_all(target: Target, _rng: Random) -> Iterator[str]:
     paused = target.present
     for one in paused:
@@ -194,7 +194,7 @@ def _pause_all(target: Target, _rng: Random) -> Iterator[str]:
         target.resume(one)
 
 
-@nemesis("restart", "one after the other is told to stop, and starts again", "processes")
+@nemesis("restart", "performs a graceful rolling restart", "processes")
 def _restart(target: Target, _rng: Random) -> Iterator[str]:
     for one in target.present:
         target.stop(one)
@@ -203,7 +203,7 @@ def _restart(target: Target, _rng: Random) -> Iterator[str]:
     yield "all, in turn"
 
 
-@nemesis("power", "all lose their power at once: what was not synced is gone", "power")
+@nemesis("power", "cuts the power of all nodes at once, which discards unsynced writes", "power")
 def _power(target: Processes, _rng: Random) -> Iterator[str]:
     target.cut_power()
     yield "all"
@@ -211,7 +211,7 @@ def _power(target: Processes, _rng: Random) -> Iterator[str]:
 
 
 # ---------------------------------------------------------------- clocks and disks
-@nemesis("clock", "one node's dates jump, up to a minute ahead or back", "clock")
+@nemesis("clock", "shifts one node's wall clock by up to a minute in either direction", "clock")
 def _clock(target: Processes, rng: Random) -> Iterator[str]:
     place, seconds = rng.choice(target.present), rng.choice((-60.0, -5.0, -0.3, 0.3, 5.0, 60.0))
     target.clocks[place].jumps(seconds)
@@ -219,7 +219,7 @@ def _clock(target: Processes, rng: Random) -> Iterator[str]:
     target.clocks[place].jumps(0)
 
 
-@nemesis("disk-slow", "the leader's disk takes 300 ms longer for each sync", "disk")
+@nemesis("disk-slow", "adds 300 ms to each fsync on the leader", "disk")
 def _disk_slow(target: Processes, _rng: Random) -> Iterator[str]:
     leader = target.leader()
     target.disks[leader].does("slow-sync 0.3")
@@ -229,7 +229,7 @@ def _disk_slow(target: Processes, _rng: Random) -> Iterator[str]:
 
 @nemesis(
     "disk-failed",
-    "the leader's disk fails at the next sync; the node ends, and starts again on a disk that works",
+    "fails the leader's next fsync; the node exits and is restarted on a working disk",
     "disk",
 )
 def _disk_failed(target: Processes, _rng: Random) -> Iterator[str]:
@@ -243,7 +243,7 @@ def _disk_failed(target: Processes, _rng: Random) -> Iterator[str]:
     target.cluster.start(leader)
 
 
-@nemesis("flip", "a bit of one node's log turns over while it is down; the others repair it", "disk")
+@nemesis("flip", "flips a bit in the log of a stopped follower, which is then repaired from its peers", "disk")
 def _flip(target: Processes, rng: Random) -> Iterator[str]:
     one = rng.choice(target.others(target.leader()))
     target.cluster.kill(one)
@@ -253,7 +253,7 @@ def _flip(target: Processes, rng: Random) -> Iterator[str]:
 
 
 def flip_bit(data: Path, rng: Random) -> str:
-    """Turn over a bit of the newest log file that holds anything; which one it was."""
+    """Flip a bit in the newest non-empty log segment and return a description of its location."""
     newest = max((one for one in data.glob("log/*.wal") if one.read_bytes().rstrip(b"\0")), key=lambda one: one.name)
     content = bytearray(newest.read_bytes())
     place = rng.randrange(len(content.rstrip(b"\0")) // 2, len(content.rstrip(b"\0")))
@@ -262,8 +262,8 @@ def flip_bit(data: Path, rng: Random) -> str:
     return f"byte {place} of {newest.name}"
 
 
-# ---------------------------------------------------------------- what operators do
-@nemesis("upgrade", "one after the other runs another version, and then this one again; needs --other", "versions")
+# ---------------------------------------------------------------- operator actions
+@nemesis("upgrade", "performs a rolling restart to another version and back; needs --other", "versions")
 def _upgrade(target: Processes, _rng: Random) -> Iterator[str]:
     for one in target.present:
         target.restart(one, other=True)
@@ -272,7 +272,7 @@ def _upgrade(target: Processes, _rng: Random) -> Iterator[str]:
         target.restart(one, other=False)
 
 
-@nemesis("members", "a node is added, then an old one is removed; that one restarts and stays reachable", "members")
+@nemesis("members", "adds a node, then removes an old one, which restarts and stays reachable", "members")
 def _members(target: Processes, rng: Random) -> Iterator[str]:
     old = rng.choice(target.present)
     new = target.add()
@@ -282,13 +282,13 @@ def _members(target: Processes, rng: Random) -> Iterator[str]:
     yield f"{target.names[new]} for {target.names[old]}"
 
 
-@nemesis("members-replace", "a new node replaces an old one in one step; that one stays reachable", "members")
+@nemesis("members-replace", "replaces a member with a new node in one step; the old node stays reachable", "members")
 def _members_replace(target: Processes, rng: Random) -> Iterator[str]:
     old = rng.choice(target.present)
     yield f"{target.names[target.add(replaces=old)]} for {target.names[old]}"
 
 
-@nemesis("members-rejoin", "a member is removed, and later added again with an empty data directory", "members")
+@nemesis("members-rejoin", "removes a member and later adds it again with an empty data directory", "members")
 def _members_rejoin(target: Processes, rng: Random) -> Iterator[str]:
     if len(target.present) == 1:
         yield "skipped: the only member cannot be removed"
@@ -299,26 +299,26 @@ def _members_rejoin(target: Processes, rng: Random) -> Iterator[str]:
     target.add(place)
 
 
-@nemesis("transfer", "leadership is handed on, ten times in a row", "commands")
+@nemesis("transfer", "transfers leadership ten times in a row", "commands")
 def _transfer(target: Target, _rng: Random) -> Iterator[str]:
     done = 0
     for _ in range(10):
         try:
             target.ask(target.leader(), "RAFT.TRANSFER")
-        except (RaftKVError, OSError):  # it was handed on by somebody else
+        except (RaftKVError, OSError):  # leadership has already moved
             continue
         done += 1
     yield f"{done} times"
 
 
-@nemesis("snapshots", "every node writes a snapshot and cuts its log, again and again", "commands")
+@nemesis("snapshots", "makes every node write snapshots and compact its log repeatedly", "commands")
 def _snapshots(target: Target, _rng: Random) -> Iterator[str]:
     written = 0
     for _ in range(5):
         for place in target.present:
             try:
                 target.ask(place, "SAVE")
-            except (RaftKVError, OSError):  # one is being written
+            except (RaftKVError, OSError):  # a snapshot is already in progress
                 continue
             written += 1
     yield f"{written} of them"

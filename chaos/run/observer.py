@@ -1,4 +1,4 @@
-"""Looks at a cluster while it is used: who leads, in which term, and who does not answer."""
+"""Polls the nodes during a run and records their roles and terms, and when they are down."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from chaos.run.targets import Target
 LOOK_S: Final = 0.25
 
 Roles = dict[str, list[tuple[float, str, int]]]
-"""Each node's role and term, from moments on, in seconds of the history."""
+"""The role changes of each node, as (time on the history's clock, role, term)."""
 
 
 class Observer:
-    """Runs while it is entered as a context."""
+    """A context manager that polls each node from its own thread."""
 
     def __init__(self, target: Target, now: Callable[[], float]) -> None:
         self._target = target
@@ -36,9 +36,9 @@ class Observer:
 
     @property
     def leader(self) -> str:
-        """Who was last seen to lead."""
+        """The name of the node that was last seen as the leader with the highest term."""
         found = [(seen[-1][2], name) for name, seen in self.roles.items() if seen and seen[-1][1] == "leader"]
-        return max(found)[1] if found else "nobody"
+        return max(found)[1] if found else "none"
 
     def _watch(self, place: int) -> None:
         seen = self.roles[self._target.names[place]]

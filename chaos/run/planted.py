@@ -1,4 +1,4 @@
-"""Runs clusters with bugs in them until a judge has noticed, and says how many runs that took."""
+"""Runs clusters with injected bugs until a checker detects each bug, and reports how many runs that took."""
 
 from __future__ import annotations
 
@@ -17,48 +17,54 @@ from raftkv.errors import ConfigError
 
 NODES: Final = 3
 WRITES: Final = 100
-"""Before and after each fault."""
+"""The number of writes to wait for before and after each fault."""
 PATIENCE_S: Final = 20.0
-"""A cluster with a bug may never be sound again;"""
+"""The recovery timeout with an injected bug. It is short, because such a cluster may never recover."""
 SOUND_WITHIN_S: Final = 60.0
-"""one without must be."""
+"""The recovery timeout without an injected bug."""
 
 
 class Caught(NamedTuple):
-    """What became of a bug."""
+    """The result of testing one injected bug."""
 
     name: str
     runs: int
-    """How many there were."""
+    """The number of runs that were made."""
     said: str
-    """By the judge who should; empty if it said nothing."""
+    """The violation that the expected checker reported, or an empty string if the bug was not detected."""
 
 
 def catch_all(name: str, runs: Path) -> bool:
-    """Run all plants, or one, and print the table; whether each was caught. Raises ConfigError if there is none of that name."""
+    """Test all injected bugs, or only ``name``, print a table, and return whether all were detected.
+
+    Raise ConfigError for an unknown name.
+    """
     if name and name not in PLANTS:
         raise ConfigError(f"there is no bug {name!r}; there are: {', '.join(PLANTS)}")
     names = [name] if name else list(PLANTS)
-    print(row("bug", "workload", "nemesis", "runs", "what the judge said"))
+    print(row("bug", "workload", "nemesis", "runs", "anomaly"))
     missed = 0
     for one in names:
         plant = PLANTS[one]
         caught = catch(one, runs)
         missed += not caught.said
         found = f"{caught.runs} of {plant.runs}"
-        print(row(one, plant.workload, plant.nemesis, found, caught.said or f"NOTHING; see {runs / one}"), flush=True)
+        print(row(one, plant.workload, plant.nemesis, found, caught.said or f"NOT DETECTED; see {runs / one}"), flush=True)
     print(f"{len(names) - missed} of {len(names)} were caught")
     return not missed
 
 
 def row(*cells: str) -> str:
-    """Of the table."""
+    """Format a row of the table."""
     widths = (24, 15, 19, 7, 0)
     return "".join(cell.ljust(width) for cell, width in zip(cells, widths, strict=True)).rstrip()
 
 
 def catch(name: str, runs: Path) -> Caught:
-    """Run until the right judge has found something, or as often as it may take. What was not found stays as evidence."""
+    """Run a bug's scenario until the expected checker reports it or the runs are used up.
+
+    If the bug is not detected, the last run is kept for inspection.
+    """
     plant = PLANTS[name]
     patch = f"from chaos.run.plants import plant\n\nplant({name!r})"
     directory = runs / name
@@ -73,7 +79,7 @@ def catch(name: str, runs: Path) -> Caught:
 
 
 def judged(plant: Plant, seed: int, directory: Path, patch: str = "") -> dict[str, Any]:
-    """The results of one run of a plant's scenario; without its ``patch`` there is nothing to find."""
+    """Run a bug's scenario once and return the results. Without ``patch``, the run should be valid."""
     nemeses, patience_s = chosen(plant.nemesis), PATIENCE_S if patch else SOUND_WITHIN_S
     rng = Random(seed)  # noqa: S311 -- reproducible, no secret
     target = Processes(
@@ -93,4 +99,4 @@ def judged(plant: Plant, seed: int, directory: Path, patch: str = "") -> dict[st
 
 
 def _say_nothing(_text: str) -> None:
-    """The table is all that is to be read."""
+    """Discard progress messages, so that only the table is printed."""

@@ -1,14 +1,19 @@
-"""Bugs that ``raftkv chaos`` must find, one at a time: a judge that cannot say no says nothing by its yes.
+"""Injected bugs that ``raftkv chaos`` must detect. They show that the checkers can fail, so that a valid result means
+something.
 
-Each is a mistake that systems like this one were caught with. It replaces a method or a name of the product in every node of
-a cluster, before the node starts (:attr:`chaos.cluster.Cluster.patches`), so that the product needs no hook for it. When the
-product changes so that a replacement does not fit any more, the node ends at once and says so.
+Each bug is modelled on a real bug of a similar system. It replaces a method or a global of the product on every node
+before the node starts (:attr:`chaos.cluster.Cluster.patches`), so the product needs no hook for it. If the product
+changes so that a replacement no longer fits, the node exits immediately with an error.
 
-Three mistakes of the same classes are not here, because nothing wrong can be answered after them: the product notices, and
-stops. In the place of *matching entries that are cut off when an append comes again* (the journal cuts nothing that is
-committed) stands ``compares-indices``; in that of *a vote that is forgotten over a restart* (two leaders of one term halt when
-they meet, and a log whose terms go back is refused) ``reads-before-replay``; and in that of *a read-index reply of another
-term* (a leader that is replaced answers no such question) ``keeps-read-index``.
+Three well-known bugs are missing because raftkv detects them and halts before it can send a wrong reply. Each is
+represented by a related bug:
+
+- Truncating matching entries on a duplicate AppendEntries (the journal never truncates committed entries):
+  ``compares-indices``.
+- Forgetting a vote across a restart (two leaders of one term halt when they meet, and a log with decreasing terms is
+  rejected): ``reads-before-replay``.
+- Accepting a ReadIndex reply from another term (a deposed leader does not reply to ReadIndex requests):
+  ``keeps-read-index``.
 """
 
 from __future__ import annotations
@@ -48,23 +53,23 @@ from raftkv.server.reads import gates
 from raftkv.server.writes import forward_protocol, forward_session
 
 Replacement = tuple[Any, str, Any]
-"""Owner, name, and what stands there instead."""
+"""The object to patch, the name of its attribute, and the new value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plant:
-    """A mistake, and the run that shows it."""
+    """A bug, and the scenario that exposes it."""
 
     mistake: str
     seen_in: str
-    """Who made it, or one like it; *folklore* for what everybody did once."""
+    """The systems that had this bug or a similar one, or *folklore* for a common mistake."""
     replacements: Sequence[Replacement]
     workload: str
     nemesis: str
     judge: str
-    """The kind of data that must be found wrong."""
+    """The model whose checker must report a violation."""
     runs: int
-    """It is found within so many."""
+    """The number of runs within which the bug must be detected."""
     seconds: float = 8.0
     clients: int = 16
     settings: Sequence[tuple[str, Any]] = ()
@@ -72,11 +77,11 @@ class Plant:
 
 
 def plant(name: str) -> None:
-    """Have this process make the mistake from now on. Raises TypeError or AttributeError when the product has changed."""
+    """Inject a bug into this process. Raise TypeError or AttributeError if the patched code has changed."""
     for owner, attribute, replacement in PLANTS[name].replacements:
         there = inspect.getattr_static(owner, attribute)
         if callable(there) and _arity(there) != _arity(replacement):
-            raise TypeError(f"{name}: {attribute} takes other arguments now")
+            raise TypeError(f"{name}: {attribute} has a different signature now")
         mock.patch.object(owner, attribute, replacement).start()
 
 
@@ -183,7 +188,7 @@ _left: list[tuple[int, Sequence[Argv]]] = []
 
 
 def _run_a_slice(self: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
-    """The rest comes with the next entry."""
+    """Run only the first commands of a transaction, and defer the rest to the next entry."""
     done = _run_transaction(self, context, group, commands[:SLICE])
     if isinstance(done, list) and commands[SLICE:]:
         _left.append((group.database, commands[SLICE:]))
@@ -213,7 +218,7 @@ def _show_largest(cell: Cell, numbers: Numbers) -> Payload | None:
 
 
 class _ForgetfulClock(HybridClock):
-    """Counts from one at each start, for a replica that is always the same."""
+    """A clock that restarts its counter at each start but keeps the same replica id, and so reuses timestamps."""
 
     __slots__ = ()
 
@@ -223,7 +228,7 @@ class _ForgetfulClock(HybridClock):
         self.replica = node.encode()[-REPLICA_BYTES:].rjust(REPLICA_BYTES, b"-")
 
     def meet(self, stamp: Stamp) -> None:
-        """It is not looked at."""
+        """Ignore the timestamp."""
 
     @property
     def now_ms(self) -> int:
@@ -266,27 +271,27 @@ def _remove_and_drop_tail(self: contents.Elements, offset: int) -> None:
 
 PLANTS: Final[dict[str, Plant]] = {
     "syncs-later": Plant(
-        "writes are acknowledged when they are written, and synced within a second", "NATS, etcd",
+        "writes are acknowledged before fsync, which follows within a second", "NATS, etcd",
         [(LogOptions, "__post_init__", _sync_every_second)],
         "append", "power", "list", runs=3,
     ),
     "counts-what-was-sent": Plant(
-        "a leader takes what it has sent for received, and acknowledges alone", "RedisRaft",
+        "a leader counts sent entries as replicated and commits without a quorum", "RedisRaft",
         [(Replication, "_append", _count_what_was_sent)],
         "append", "partition-leader", "list", runs=3,
     ),
     "compares-indices": Plant(
-        "a follower takes an entry for known when it has one of that index, of whatever term", "PySyncObj",
+        "a follower skips an entry if it has one at that index, whatever its term", "PySyncObj",
         [(AppendGuard, "_compare", _compare_indices)],
         "append", "partition-leader", "list", runs=3,
     ),
     "reads-locally": Plant(
-        "every node answers reads from what it has", "etcd",
+        "every node serves reads from its local state", "etcd",
         [(gates.Gates, "_barrier", gates.Gates._local)],
         "register", "partition-follower", "register", runs=3,
     ),
     "leads-for-ever": Plant(
-        "a leader that is cut off leads on for half a minute, and reads without asking whether it still leads", "PySyncObj, Consul",
+        "an isolated leader does not step down for 30 s and serves reads without confirming its leadership", "PySyncObj, Consul",
         [(ReadIndex, "_confirm", _confirm_at_once), (replica, "configuration", _lead_on)],
         "register", "partition-leader", "register", runs=3,
     ),
@@ -296,27 +301,27 @@ PLANTS: Final[dict[str, Plant]] = {
         "register", "transfer", "register", runs=3,
     ),
     "keeps-read-index": Plant(
-        "a follower takes the leader's answer to an earlier read for later ones, too", "folklore",
+        "a follower reuses an earlier ReadIndex reply for later reads", "folklore",
         [(ReadIndex, "on_reply", _keep_answer), (ReadIndex, "barrier", _use_kept_answer)],
         "register", "slow", "register", runs=3,
     ),
     "reads-before-replay": Plant(
-        "a node that has just started, and knows no leader yet, answers reads before it has replayed its log", "RedisRaft",
+        "a restarted node without a known leader serves reads before it has replayed its log", "RedisRaft",
         [(ReadIndex, "barrier", _answer_without_leader)],
         "register", "kill-all", "register", runs=3,
     ),
     "repeats-writes": Plant(
-        "a write that is sent again is done again", "RedisRaft, jetcd",
+        "a retried write is applied twice", "RedisRaft, jetcd",
         [(Sessions, "find", lambda _self, _run, _now_ms: None)],
         "retries", "kill-leader", "list", runs=3,
     ),
     "refuses-what-is-done": Plant(
-        "a write whose outcome nobody knows is refused, as if nothing had been done", "RedisRaft",
+        "an indeterminate write is reported as a definite failure", "RedisRaft",
         [(ForwardSession, "link_broke", _refuse_in_flight)],
         "set", "kill-leader", "set", runs=3,
     ),
     "crosses-replies": Plant(
-        "a follower takes the leader's answers in the order in which it has asked", "RedisRaft",
+        "a follower matches the leader's replies to requests by order instead of by id", "RedisRaft",
         [(ForwardSession, "on_answer", _answer_in_order)],
         "pipelines", "pause-leader", "register", runs=3,
     ),
@@ -326,27 +331,27 @@ PLANTS: Final[dict[str, Plant]] = {
         "expiry", "clock", "expiring", runs=3,
     ),
     "slices-transactions": Plant(
-        "a large transaction is done in slices, so that others need not wait", "folklore",
+        "a large transaction is applied in slices, which breaks atomicity", "folklore",
         [(StateMachine, "_run_transaction", _run_a_slice), (StateMachine, "_pass_time", _run_what_is_left)],
         "blocks", "none", "block", runs=3, seconds=2.0,
     ),
     "ignores-watch": Plant(
-        "a transaction is done although a watched key has changed", "RedisRaft",
+        "a transaction commits although a watched key has changed", "RedisRaft",
         [(Watches, "unchanged", lambda _self, _watched: True)],
         "register", "none", "register", runs=3, seconds=2.0,
     ),
     "merges-removals-away": Plant(
-        "when two nodes join what they have, what one has removed comes back", "AntidoteDB, KeyDB",
+        "merging two replicas resurrects removed elements", "AntidoteDB, KeyDB",
         [(Cell, "merge", _merge_all)],
         "cart", "kill-follower", "cart", runs=3, settings=[("pending_drain_threshold", 10)],
     ),
     "merges-sums-by-maximum": Plant(
-        "of what several nodes have counted, the largest is shown, not the sum", "AntidoteDB",
+        "a counter returns the maximum of the replicas' counts instead of their sum", "AntidoteDB",
         [(contents, "shown", _show_largest)],
         "tally", "none", "tally", runs=3, seconds=2.0,
     ),
     "stamps-again": Plant(
-        "a node that starts again gives stamps that it has given before", "AntidoteDB",
+        "a restarted node reuses timestamps", "AntidoteDB",
         [(store, "HybridClock", _ForgetfulClock)],
         "latest", "kill-all", "latest", runs=3, seconds=6.0,
     ),
@@ -381,7 +386,7 @@ PLANTS: Final[dict[str, Plant]] = {
         "eventual-hash", "none", "eventual-hash", runs=3, seconds=2.0,
     ),
     "removed-takes-writes": Plant(
-        "a removed member goes on acknowledging writes", "raftkv",
+        "a removed member keeps acknowledging writes", "raftkv",
         [(fence.WriteFence, "refusal", lambda _self: None)],
         "eventual-hash", "members", "eventual-hash", runs=3,
     ),

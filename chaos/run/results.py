@@ -1,4 +1,6 @@
-"""``results.json``: what a run has found, for machines and for :mod:`chaos.report`."""
+"""Builds the contents of ``results.json``, the machine-readable result of a run, which :mod:`chaos.report`
+also reads.
+"""
 
 from __future__ import annotations
 
@@ -21,26 +23,26 @@ from chaos.workloads import READS
 
 FORMAT: Final = 1
 CONTEXT_MAX: Final = 40
-"""Operations that are shown around a contradiction."""
+"""The maximum number of operations that are saved as the context of a violation."""
 VIOLATIONS_MAX: Final = 20
 
 
 class Fault(NamedTuple):
-    """Something that was done to the cluster."""
+    """A fault that was injected into the cluster."""
 
     name: str
     what: str
     begin: float
     end: float
-    """When every member had caught up again, or the runner stopped waiting for that."""
+    """The time at which every member had caught up again, or the runner stopped waiting."""
     undone: float | None = None
-    """When the nemesis had started the process or restored the link. Recovery lasts from here to ``end``."""
+    """The time at which the nemesis healed the fault. Recovery lasts from then until ``end``."""
     recovered: bool | None = True
-    """None if the run was interrupted first."""
+    """Whether the cluster recovered in time, or None if the run was interrupted first."""
 
 
 def checks_of(findings: Iterable[Finding]) -> list[dict[str, Any]]:
-    """A row for each kind of data."""
+    """Return the ``checks`` rows, one per model."""
     return [
         {
             "name": one.model, "about": one.promise, "verdict": one.answer, "judged": one.judged, "seconds": round(one.seconds, 2),
@@ -51,7 +53,7 @@ def checks_of(findings: Iterable[Finding]) -> list[dict[str, Any]]:
 
 
 def violations_of(findings: Iterable[Finding], operations: Sequence[Operation]) -> list[dict[str, Any]]:
-    """The first contradictions of each kind, with the operations around them."""
+    """Return the first violations of each model, with their surrounding operations."""
     return [
         {
             "check": one.model, "key": violation.key, "reason": violation.reason,
@@ -64,14 +66,14 @@ def violations_of(findings: Iterable[Finding], operations: Sequence[Operation]) 
 
 
 def around(violation: Violation, operations: Sequence[Operation]) -> list[Operation]:
-    """The operations on the same key that overlap the witnesses, or are next to them."""
+    """Return the witnesses of a violation and the operations on the same key that overlap them."""
     same = [one for one in operations if one.key == violation.key]
     if not violation.operations:
         return same[:CONTEXT_MAX]
     begin = min(one.invoked for one in violation.operations)
     end = max(one.invoked if one.completed == NEVER else one.completed for one in violation.operations)
     near = [one for one in same if one.invoked <= end and one.completed >= begin]
-    if len(near) > CONTEXT_MAX:  # the last ones before the reply that nothing explains
+    if len(near) > CONTEXT_MAX:  # keep the last operations before the anomaly
         near = sorted(near, key=lambda one: one.invoked)[-CONTEXT_MAX:]
     missing = [one for one in violation.operations if one not in near]
     return sorted([*missing, *near], key=lambda one: one.invoked)
@@ -86,7 +88,9 @@ def _shown(one: Operation) -> dict[str, Any]:
 
 
 def availability_of(faults: Sequence[Fault], operations: Sequence[Operation]) -> list[dict[str, Any]]:
-    """For each kind of fault: how long no linearizable write was acknowledged, and how long after it was undone."""
+    """Return the downtime of linearizable writes for each kind of fault, and the time to the first write
+    after healing.
+    """
     acked = served_writes(operations)
 
     def after(moment: float) -> float | None:
@@ -106,18 +110,20 @@ def availability_of(faults: Sequence[Fault], operations: Sequence[Operation]) ->
 
 
 def served_writes(operations: Sequence[Operation]) -> list[float]:
-    """When writes were acknowledged. Eventual writes need no quorum, so they count only if there are no others."""
+    """Return the times of acknowledged writes. Eventual writes need no quorum, so they count only if there are no
+    others.
+    """
     return acknowledgements([one for one in operations if not READS[one.model].eventual] or operations)
 
 
 def counts_of(operations: Iterable[Operation]) -> dict[str, int]:
-    """By outcome."""
+    """Count the operations by outcome."""
     found = Counter(one.outcome for one in operations)
     return {"ok": found["ok"], "fail": found["fail"], "info": found["info"]}
 
 
 def versions() -> dict[str, str]:
-    """Of what took part."""
+    """Return the versions of raftkv, Python and redis-py, and the git commit if there is one."""
     found = {"raftkv": version("raftkv"), "python": platform.python_version(), "redis-py": version("redis")}
     source = Path(__file__).resolve().parents[2]
     if (source / ".git").exists():

@@ -1,4 +1,6 @@
-"""One run: clients work, the nemesis strikes, all heals, everything is read from every node and judged."""
+"""Runs one test: starts the clients, injects faults, heals the cluster, reads all keys from every node and checks the
+history.
+"""
 
 from __future__ import annotations
 
@@ -25,21 +27,21 @@ from chaos.workloads import READS, Workload
 from raftkv.errors import RaftKVError
 
 QUIET_S: Final = (1.0, 3.0)
-"""Between two faults,"""
+"""The range of the pause between two faults, in seconds."""
 FAULT_S: Final = (2.0, 5.0)
-"""and how long one lasts."""
+"""The range of the duration of a fault, in seconds."""
 WRITES_WITHIN_S: Final = 60.0
 TELL_S: Final = 1.0
 JUDGE_WITHIN_S: Final = 600.0
 
 Say = Callable[[str], None]
 TROUBLE: Final = (AssertionError, RaftKVError, OSError, TimeoutError, RefusedError, DoubtError)
-"""What a cluster that does not do as it should ends in."""
+"""The exceptions that indicate a misbehaving cluster. They are recorded in the results and do not abort the run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What was asked for."""
+    """The parameters of a run."""
 
     workloads: Sequence[type[Workload]]
     nemeses: Sequence[Nemesis]
@@ -47,23 +49,27 @@ class Plan:
     clients: int
     seed: int
     directory: Path
-    """For what the run leaves."""
+    """The directory for the run's output files."""
     command: str
-    """Repeats the run."""
+    """The command line that repeats the run."""
     pause_s: float = PAUSE_S
     converged_within_s: float = CONVERGED_WITHIN_S
-    """How long eventual databases may take to come to the same, when all is over."""
+    """How long eventual databases may take to converge after the load has stopped."""
     writes_between: int = 20
-    """At least so many are acknowledged before each fault, and after the last: to strike who is down already shows nothing."""
+    """The minimum number of acknowledged writes before each fault and after the last. A fault during an outage tests
+    nothing.
+    """
     on_fault: Callable[[str, str, str], None] | None = None
-    """Told ``begin`` or ``end``, which fault, and whom it strikes."""
+    """A hook that receives the phase (``begin`` or ``end``), the name of the fault and its target."""
     plain: bool = False
-    """Only plain clients; with kills as the only faults, the run also checks that a failover is invisible to them."""
+    """Use only redis-py clients. If all faults kill a single node, the run also checks that failovers are invisible to
+    them.
+    """
 
 
 @dataclass(slots=True)
 class Run:
-    """What has happened so far."""
+    """A test run and the state that it has accumulated."""
 
     plan: Plan
     target: Target
@@ -71,7 +77,7 @@ class Run:
     load: Load = field(init=False)
     faults: list[Fault] = field(init=False, default_factory=list)
     troubles: list[str] = field(init=False, default_factory=list)
-    """What the cluster did not do in time: have a leader, serve again, come to the same."""
+    """The liveness failures: the cluster did not elect a leader, recover or converge in time."""
     _rng: Random = field(init=False)
 
     def __post_init__(self) -> None:
@@ -84,7 +90,7 @@ class Run:
         )  # fmt: skip
 
     def go(self) -> Answer:
-        """All of it; what it found is in ``results.json`` then."""
+        """Execute the run, write ``results.json`` and return the verdict."""
         started, load = datetime.now(UTC), self.load
         with Observer(self.target, load.now) as observer:
             try:
@@ -96,7 +102,7 @@ class Run:
                 self._await_writes()
                 self._strike(load.now() + self.plan.seconds, observer)
             except KeyboardInterrupt:
-                self.say("stopped: what there is will be judged")
+                self.say("interrupted: checking the history so far")
             ended = load.now()
             load.stop()
             self.say("healing")
@@ -105,7 +111,7 @@ class Run:
             self._guarded("come to the same state", self.target.settle)
             self._read_everything()
         load.close()
-        self.say("judging")
+        self.say("checking the history")
         operations = load.recorder.operations()
         findings = judge(operations, JUDGE_WITHIN_S)
         found = self._results(findings, started, (begun, ended), healed)
@@ -116,7 +122,9 @@ class Run:
 
     # ------------------------------------------------------------ faults
     def _strike(self, until: float, observer: Observer) -> None:
-        """One fault after the other, each as often as the others; at least one, however short or slow the run is."""
+        """Inject faults one at a time until ``until``, using each nemesis equally often. Inject at least one, however
+        short the run.
+        """
         left: list[Nemesis] = []
         while True:
             now = self._wait(min(until, self.load.now() + self._rng.uniform(*QUIET_S)), "no fault", observer)
@@ -139,7 +147,9 @@ class Run:
         self._guarded("take writes", lambda: self.load.wait_acknowledged(wanted, WRITES_WITHIN_S))
 
     def _one(self, nemesis: Nemesis, until: float, observer: Observer) -> bool:
-        """Inject a fault, undo it, and wait until every member has caught up. Returns whether that happened in time."""
+        """Inject a fault, heal it, and wait until every member has caught up. Return whether the cluster recovered in
+        time.
+        """
         begin, what = self.load.now(), ""
         lasts_s = self._rng.uniform(*FAULT_S)
         undone, recovered = None, None
@@ -163,7 +173,7 @@ class Run:
             self.plan.on_fault(phase, name, what)
 
     def _wait(self, until: float, fault: str, observer: Observer) -> float:
-        """Until that moment of the history, which it returns; tells meanwhile how things are."""
+        """Report progress until the history's clock reaches ``until``, and return the current time."""
         load = self.load
         before = load.acknowledged
         while (left := until - load.now()) > 0:
@@ -181,10 +191,10 @@ class Run:
             return False
         return True
 
-    # ------------------------------------------------------------ the end
+    # ------------------------------------------------------------ final reads and results
     def _read_everything(self) -> None:
-        """From every node. Eventual databases are given time to come to the same."""
-        self.say("reading everything from every node")
+        """Perform the final reads on every node, after waiting for eventual databases to converge."""
+        self.say("final reads on every node")
         eventual = any(one.eventual for one in self.plan.workloads)
         if eventual:
             self._guarded("come to the same in eventual databases", self._await_convergence)
@@ -193,7 +203,7 @@ class Run:
             for kind in {one.eventual for one in self.plan.workloads}:
                 self._guarded(
                     "answer a last read",
-                    lambda place=place, process=process, kind=kind: self.load.read_all(  # type: ignore[misc]  # bound now
+                    lambda place=place, process=process, kind=kind: self.load.read_all(  # type: ignore[misc]  # default arguments bind the loop variables
                         self.target.addresses[place], eventual=kind, process=process
                     ),
                 )
@@ -204,7 +214,7 @@ class Run:
         def same() -> bool:
             try:
                 first, *others = (self.load.peek(self.target.addresses[place], keys) for place in self.target.present)
-            except (RefusedError, DoubtError):  # a node that stays silent also fails its final reads, which name it
+            except (RefusedError, DoubtError):  # an unresponsive node also fails its final reads, which report it
                 return False
             settled = not any(one in READS[model].transient for (model, _), one in zip(keys, first, strict=True))
             return settled and all(one == first for one in others)

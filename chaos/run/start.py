@@ -1,4 +1,4 @@
-"""From what was asked for to a run: its directory, its cluster, and what is said of it."""
+"""Turns command-line options into a run: creates its directory and cluster, executes it and prints the results."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from raftkv.errors import ConfigError
 
 SEED_MAX: Final = 1_000_000
 QUIETLY_S: Final = 10.0
-"""Between two lines where they cannot be written over."""
+"""The interval between progress lines when the output is not a terminal."""
 
 
 class Wishes(NamedTuple):
@@ -51,13 +51,13 @@ class Wishes(NamedTuple):
 
 
 def start(wishes: Wishes) -> Answer:
-    """Run and report. Raises ConfigError before anything starts when it cannot be."""
+    """Execute a run and write its report. Raise ConfigError, before anything starts, if the options are invalid."""
     workloads, nemeses = workloads_of(wishes.workload), chosen(wishes.nemesis)
     seed = secrets.randbelow(SEED_MAX) if wishes.seed is None else wishes.seed
     command = wishes.command if wishes.seed is not None else f"{wishes.command} --seed {seed}"
     if any(one.needs == "versions" for one in nemeses) and not (Path(wishes.other) / "raftkv" / "__init__.py").exists():
         raise ConfigError(
-            f"--nemesis upgrade needs --other DIR, a checkout of another version; {wishes.other or 'nothing'} is none"
+            f"--nemesis upgrade needs --other DIR, a checkout of another version; got {wishes.other or 'nothing'}"
         )
     attached, nemeses = _attached(wishes, nemeses)
     directory = _new_directory(wishes)
@@ -74,14 +74,14 @@ def start(wishes: Wishes) -> Answer:
         finally:
             target.close()
     if answer == "ok":
-        shutil.rmtree(directory / "nodes", ignore_errors=True)  # else it is evidence
+        shutil.rmtree(directory / "nodes", ignore_errors=True)  # otherwise the data is kept for debugging
     write_report(directory)
     print_verdict(directory)
     return answer
 
 
 def workloads_of(names: str) -> list[type[Workload]]:
-    """Those of ``append,queue``; or all. Raises ConfigError for one that does not exist."""
+    """Resolve a list of workloads such as ``append,queue``, or ``all``. Raise ConfigError for an unknown name."""
     if names == "all":
         return [one for name, one in WORKLOADS.items() if name != "mixed"]
     unknown = [name for name in names.split(",") if name not in WORKLOADS]
@@ -97,9 +97,9 @@ def _processes(wishes: Wishes, nemeses: list[Nemesis], seed: int, directory: Pat
 
 
 def _attached(wishes: Wishes, nemeses: list[Nemesis]) -> tuple[Target | None, list[Nemesis]]:
-    """A cluster that is there already, if it is to be that, and those of the nemeses that can strike it.
+    """Return the existing cluster that the options name, or None for a dev cluster, and the nemeses that it supports.
 
-    Raises ConfigError if none can.
+    Raise ConfigError if it supports none of the requested nemeses.
     """
     if wishes.cluster == "dev":
         return None, nemeses
@@ -113,13 +113,13 @@ def _attached(wishes: Wishes, nemeses: list[Nemesis]) -> tuple[Target | None, li
     if nemeses and not able:
         possible = ", ".join(one.name for one in chosen("all") if one.needs in target.abilities)
         raise ConfigError(
-            f"--nemesis {wishes.nemesis} cannot strike this cluster; what can is {possible}, or none, while you break it yourself"
+            f"--nemesis {wishes.nemesis} is not supported for this cluster; use {possible}, or use none and inject faults yourself"
         )
     return target, able
 
 
 def _new_directory(wishes: Wishes) -> Path:
-    """``runs/<time>-<workload>-<nemesis>``."""
+    """Create the directory ``runs/<time>-<workload>-<nemesis>``."""
     names = "-".join(one.replace(",", "+")[:40] for one in (wishes.workload, wishes.nemesis))
     directory = wishes.runs / f"{datetime.now(UTC):%Y%m%d-%H%M%S}-{names}"
     try:
@@ -131,7 +131,7 @@ def _new_directory(wishes: Wishes) -> Path:
 
 @contextmanager
 def _told() -> Iterator[Say]:
-    """One line that is written over on a terminal, and a line now and then elsewhere."""
+    """Yield a function that prints progress: on one updating line on a terminal, and periodically otherwise."""
     terminal, last = sys.stdout.isatty(), [0.0]
 
     def say(text: str) -> None:

@@ -1,4 +1,4 @@
-"""Every workload under every kind of fault, as a table: how often, what came of it, and how long nobody was served."""
+"""Runs every workload under every kind of fault and summarizes the verdicts and downtimes in a Markdown table."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ GROUPS: Final = (
     "partition", "clients-cut", "slow,throttled,lossy", "kill", "pause", "restart", "power", "clock", "disk,flip", "members",
     "transfer,snapshots",
 )  # fmt: skip
-"""Faults that take turns in one run; each gets several in a minute."""
+"""The groups of faults that alternate within one run. Each fault occurs several times a minute."""
 CLIENTS: Final = 30
 HEAD: Final = (
-    "| fault | times | runs | operations | unknown | verdict | nobody served, median | worst | after it ended |",
+    "| fault | times | runs | operations | unknown | verdict | median downtime | max downtime | after healing |",
     "|---|---|---|---|---|---|---|---|---|",
 )
 
 
 def run(groups: Sequence[str], seconds: float, times: int, runs: Path) -> tuple[Answer, str]:
-    """The worst verdict, and the table. Raises ConfigError for a group that does not exist."""
+    """Run the groups and return the worst verdict and the table. Raise ConfigError for an unknown group."""
     for group in groups:
         chosen(group)
     found: list[dict[str, Any]] = []
@@ -43,7 +43,7 @@ def run(groups: Sequence[str], seconds: float, times: int, runs: Path) -> tuple[
 
 
 def rows(results: Sequence[dict[str, Any]]) -> list[str]:
-    """One for each kind of fault. Operations and verdict are those of the runs that it was in."""
+    """Return one row per kind of fault. Its operation counts and verdicts cover all runs that included the fault."""
     runs: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
     outages: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
     for one in results:

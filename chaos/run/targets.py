@@ -1,6 +1,7 @@
-"""What can be broken: a cluster of our own processes, or one that is there already.
+"""The interface of a cluster under test, and its implementation for local processes that the run starts.
 
-A :class:`Target` says by its abilities what a nemesis may do to it. Nodes are named by their place, from 0.
+The abilities of a :class:`Target` determine which nemeses it supports. Nodes are identified by their index, starting at
+0.
 """
 
 from __future__ import annotations
@@ -25,12 +26,15 @@ from raftkv.config import Settings
 from raftkv.errors import RaftKVError
 
 Ability: TypeAlias = Literal["processes", "links", "disk", "clock", "power", "members", "versions", "commands"]
-"""To kill and start nodes; to cut and slow what they say; to make a disk fail or a clock jump; to take the power of all; to
-have members come and go; to run another version; to give commands.
+"""A class of faults that a target supports: killing and pausing processes, network faults, disk faults, clock jumps,
+power failures, membership changes, version changes, or administrative commands.
 """
 CONVERGED_WITHIN_S: Final = 90.0
 SMALL: Final = {"segment_bytes": "4mb", "snapshot_log_bytes": "4mb", "disk_reserve_bytes": "1mb"}
-"""Segments roll, snapshots are written and the log is cut while a run lasts. The library for power cuts copies whole files."""
+"""Small sizes, so that segments roll, snapshots are written and the log is compacted during a run.
+
+They also help the power failure library, which copies whole files.
+"""
 SPARES: Final = 2
 
 
@@ -41,34 +45,34 @@ class Target(Protocol):
     abilities: frozenset[Ability]
     names: Sequence[str]
     addresses: Sequence[str]
-    """Where clients connect."""
+    """The addresses that clients connect to."""
     user: str
     password: str
 
     @property
     def present(self) -> list[int]:
-        """Places of members whose process should answer now."""
+        """The indexes of the members whose process should currently respond."""
         ...
 
     def leader(self) -> int:
-        """Waits for one."""
+        """Wait for a leader and return its index."""
         ...
 
     def others(self, place: int) -> list[int]:
-        """Who is there but for that one."""
+        """Return the present members other than ``node``."""
         ...
 
     @property
     def links(self) -> Mesh:
-        """What the nodes and their clients say to each other, with the ability ``links``."""
+        """The proxies between the nodes and from clients to nodes. Requires the ability ``links``."""
         ...
 
     def kill(self, *places: int) -> None:
-        """SIGKILL, with the ability ``processes``, as what follows."""
+        """Kill nodes with SIGKILL. This and the next four methods require the ability ``processes``."""
         ...
 
     def stop(self, place: int) -> None:
-        """SIGTERM, and wait for the end."""
+        """Send SIGTERM to a node and wait for it to exit."""
         ...
 
     def start(self, place: int) -> None:
@@ -76,38 +80,42 @@ class Target(Protocol):
         ...
 
     def pause(self, place: int) -> None:
-        """It stands still."""
+        """Freeze a node's process."""
         ...
 
     def resume(self, place: int) -> None:
-        """It goes on."""
+        """Resume a paused node."""
         ...
 
     def status(self, place: int) -> dict[str, str] | None:
-        """RAFT.STATUS, if it answers."""
+        """Return a node's role and term from RAFT.STATUS, or None if it does not reply."""
         ...
 
     def ask(self, place: int, *words: str) -> Any:
-        """The reply to a command."""
+        """Send a command to a node and return the reply."""
         ...
 
     def heal(self) -> None:
-        """All faults end; returns when all serve and have caught up. Raises AssertionError when they do not."""
+        """Heal all faults and wait until all nodes serve requests and have caught up. Raise AssertionError on a
+        timeout.
+        """
         ...
 
     def settle(self) -> None:
-        """Returns when all have applied the same, and hold the same."""
+        """Wait until all nodes have applied the same entries and hold the same state."""
         ...
 
     def save_logs(self, folder: Path) -> list[str]:
-        """Put the nodes' logs there, as ``<name>.log``; of whom there are any."""
+        """Save the nodes' logs in ``folder`` as ``<name>.log``, and return the names of the nodes that had a log."""
         ...
 
     def close(self) -> None: ...
 
 
 class Processes:
-    """A cluster of this run's own: one process a node, every link through a toxiproxy where links are to be broken."""
+    """A cluster that the run starts, with one process per node. For network faults, every link goes through a
+    toxiproxy.
+    """
 
     kind: str = "dev"
 
@@ -115,9 +123,13 @@ class Processes:
         self, directory: Path, nodes: int, wanted: frozenset[Ability], rng: Random, toxiproxy: str = "",
         patch: str = "", other: str = "", patience_s: float = CONVERGED_WITHIN_S, **settings: object,
     ) -> None:  # fmt: skip
-        """``wanted``: what the nemeses need; nothing else is put between the nodes and the machine. ``toxiproxy``: the URL
-        of a running one. ``patch``: Python that each node runs first, to plant a bug. ``other``: the source of another version.
-        ``patience_s``: how long it may take to have a leader, to serve again and to come to the same.
+        """Start the cluster and wait until it is ready.
+
+        - ``wanted``: the abilities that the nemeses need. No other fault injection layer is installed.
+        - ``toxiproxy``: the URL of a running toxiproxy. By default a new one is started.
+        - ``patch``: Python code that each node runs first, to inject a bug.
+        - ``other``: the source tree of another version.
+        - ``timeout_s``: how long the cluster may take to elect a leader, recover or converge.
         """
         self.abilities: frozenset[Ability] = wanted | {"processes", "commands"}
         self.rng = rng
@@ -126,7 +138,7 @@ class Processes:
         usual = {name: getattr(Settings(), name) for name in ("election_timeout_ms", "heartbeat_ms")}
         eventual = {"eventual": str(EVENTUAL_DATABASE)}
         if wanted & {"power", "disk"}:
-            eventual["eventual_fsync"] = "always"  # else what the last second wrote may be lost, as it is documented
+            eventual["eventual_fsync"] = "always"  # by default, the last second of writes may be lost
         self.cluster = Cluster(
             free_layout(nodes + spares, directory), spares, **{**SMALL, **usual, **eventual, **settings}
         )
@@ -176,7 +188,7 @@ class Processes:
 
     @property
     def links(self) -> Mesh:
-        assert self._mesh is not None, "a nemesis of links got a cluster without proxies"
+        assert self._mesh is not None, "a network nemesis needs a cluster with proxies"
         return self._mesh
 
     def kill(self, *places: int) -> None:
@@ -209,7 +221,9 @@ class Processes:
 
     # ------------------------------------------------------------ membership
     def add(self, place: int | None = None, replaces: int | None = None) -> int:
-        """Start a node with an empty data directory and wait until it votes. Returns its place: by default a free one."""
+        """Add a node with an empty data directory, wait until it is a voter, and return its index. By default a spare
+        is used.
+        """
         cluster = self.cluster
         if place is None:
             place = self.rng.choice(sorted(cluster.absent))
@@ -228,12 +242,12 @@ class Processes:
         return place
 
     def remove(self, place: int) -> None:
-        """Remove a member. Its process keeps running, so that clients go on trying to write to it."""
+        """Remove a member. Its process keeps running, so that clients keep trying to write to it."""
         self._change(["RAFT.REMOVE", self.names[place]], len(self.present) - 1)
         self.cluster.absent.add(place)
 
     def _change(self, words: list[str], members: int) -> None:
-        """Repeat a membership change until it is acknowledged, or the leader counts so many ``members``."""
+        """Retry a membership change until it is acknowledged or the leader reports ``members`` members."""
 
         def done() -> bool:
             leader = self.leader()
@@ -252,14 +266,14 @@ class Processes:
 
     # ------------------------------------------------------------ versions and power
     def restart(self, place: int, *, other: bool) -> None:
-        """Tell a node to stop, and start it with the other version, or with this one again."""
+        """Stop a node gracefully and restart it with the other version, or with this version if ``other`` is false."""
         self.cluster.stop(place)
         self.cluster.variables.setdefault(place, {}).update(search_path(Path(self._other) if other else None))
         self.cluster.start(place)
         self.cluster.wait_ready(self.patience_s)
 
     def cut_power(self) -> None:
-        """All nodes lose it at once: what was not synced is gone."""
+        """Simulate a power failure of all nodes at once, discarding unsynced writes."""
         running = self.cluster.running
         self.cluster.kill(*running)
         for place in running:
@@ -279,7 +293,7 @@ class Processes:
         wait_until(self._all_vote, "every member is a voter", self.patience_s)
 
     def _all_vote(self) -> bool:
-        """A new or repaired node serves reads as a learner, before it counts towards the majority."""
+        """Return whether every member is a voter. A new or repaired node already serves reads while it is a learner."""
         found = [self.cluster.status(place) or {} for place in self.present]
         return all(one.get("voters") == str(len(found)) and one.get("changing") == "0" for one in found)
 
@@ -302,10 +316,12 @@ class Processes:
 
 
 def hook(command: str) -> Callable[[str, str, str], None]:
-    """``--on-fault``: a shell command of the user's, told by its environment which fault begins or ends."""
+    """Return the ``--on-fault`` hook, which runs the user's shell command with the fault described in its
+    environment.
+    """
 
     def call(phase: str, name: str, what: str) -> None:
         environment = {**os.environ, "CHAOS_PHASE": phase, "CHAOS_FAULT": name, "CHAOS_WHAT": what}
-        subprocess.run(command, shell=True, check=True, env=environment)  # noqa: S602 -- it is the user's own command line
+        subprocess.run(command, shell=True, check=True, env=environment)  # noqa: S602 -- the command is the user's own
 
     return call

@@ -1,4 +1,4 @@
-"""What a person reads in the terminal."""
+"""Prints the verdict of a run, or of a saved history, in the terminal."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from chaos.judges import Answer, Finding, answer_of, judge
 SHOWN_MAX = 5
 _LINE_MAX = 1000
 _EDN_START = re.compile(r"[\s\[(]*+(?:;|#|\{\s*:)")
-"""No JSON begins like this."""
+"""Matches the start of an EDN file. No JSON text begins like this."""
 _MEANINGS = {
     "ok": "the history is valid",
     "refuted": "the history is invalid",
@@ -24,10 +24,10 @@ _MEANINGS = {
 
 
 def print_verdict(directory: Path) -> None:
-    """Of a run."""
+    """Print the summary of the run in ``directory``."""
     found: dict[str, Any] = json.loads((directory / "results.json").read_text(encoding="utf-8"))
     counts = found["counts"]
-    print(f"{sum(counts.values()):,} operations, {counts['fail']:,} refused, {counts['info']:,} of unknown outcome")
+    print(f"{sum(counts.values()):,} operations, {counts['fail']:,} failed, {counts['info']:,} indeterminate")
     print(f"{len(found['faults'])} faults; longest time without an acknowledged write {found['longest_gap_s']:.1f} s")
     for one in found["checks"]:
         print(f"  {one['verdict']:8} {one['name']}: {one['about']}" + (f" ({one['note']})" if one["note"] else ""))
@@ -35,11 +35,11 @@ def print_verdict(directory: Path) -> None:
         print(f"  {one['key']}: {one['reason']}")
     print(f"{found['verdict'].upper()}  {directory / 'report.html'}")
     if found["verdict"] != "ok":
-        print(f"again: {found['command']}")
+        print(f"reproduce with: {found['command']}")
 
 
 def judge_file(path: Path, within_s: float) -> Answer:
-    """Check a saved history, ours or Jepsen's. Raises OSError and ValueError if the file is unreadable."""
+    """Check a saved history in raftkv's or Jepsen's format. Raise OSError or ValueError if the file is unreadable."""
     text = read_text(path)
     is_edn = path.suffix.lower() == ".edn" or _EDN_START.match(text)
     operations = jepsen.operations(text) if is_edn else parse(text, strict=True)
@@ -52,13 +52,13 @@ def judge_file(path: Path, within_s: float) -> Answer:
     outcomes = Counter(one.outcome for one in operations)
     print(
         f"{answer.upper()}: {len(operations):,} operations ({outcomes['fail']:,} failed, "
-        f"{outcomes['info']:,} of unknown outcome); {_MEANINGS[answer]}"
+        f"{outcomes['info']:,} indeterminate); {_MEANINGS[answer]}"
     )
     return answer
 
 
 def print_finding(one: Finding) -> None:
-    """Print the answer for one model, its first violations, and what could not be checked."""
+    """Print the result for one model, its first violations, and the keys that could not be checked."""
     print(f"{one.answer:8} {one.model}: {one.promise} ({one.judged:,} operations, {one.seconds:.1f} s)")
     for violation in one.violations[:SHOWN_MAX]:
         print(f"  {_printable(violation.key)}: {_printable(violation.reason)}")

@@ -1,1 +1,3 @@
-"""Network faults between real processes: a server that speaks the API of Shopify's toxiproxy, and a mesh of its proxies."""
+"""Network faults between real processes: a server that implements the API of Shopify's toxiproxy, and a mesh of its
+proxies.
+"""

@@ -15,14 +15,14 @@ from chaos.toxiproxy.proxy import Proxy
 from chaos.toxiproxy.toxics import DIRECTIONS, TYPES, Toxic, behaviour
 
 VERSION: Final = "2.7.0+raftkv"
-"""The release of Shopify's server whose API this is, and who answers."""
+"""The version of Shopify's server whose API is implemented, with a suffix that identifies this implementation."""
 
 T = TypeVar("T")
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class RefusedError(Exception):
-    """What is answered in place of a result."""
+    """An error that is sent to the client as a JSON response with this HTTP status."""
 
     def __init__(self, status: HTTPStatus, message: str) -> None:
         super().__init__(message)
@@ -31,7 +31,7 @@ class RefusedError(Exception):
 
 
 class ProxyBody(msgspec.Struct):
-    """A proxy as clients send it; what is None was not given."""
+    """The request body that describes a proxy. Omitted fields are None."""
 
     name: str = ""
     listen: str | None = None
@@ -40,7 +40,7 @@ class ProxyBody(msgspec.Struct):
 
 
 class ToxicBody(msgspec.Struct):
-    """A toxic as clients send it."""
+    """The request body that describes a toxic."""
 
     name: str = ""
     type: str = ""
@@ -50,7 +50,7 @@ class ToxicBody(msgspec.Struct):
 
 
 class Api:
-    """All proxies of a server, and what can be asked and changed of them."""
+    """The proxies of a server, and the HTTP handlers that query and change them."""
 
     def __init__(self, seed: int) -> None:
         self.proxies: dict[str, Proxy] = {}
@@ -58,7 +58,7 @@ class Api:
         self._changing = asyncio.Lock()
 
     def application(self) -> web.Application:
-        """To be served."""
+        """Build the aiohttp application with all routes."""
         app = web.Application(middlewares=[self._answer])
         app.add_routes(
             [
@@ -83,11 +83,11 @@ class Api:
 
     @web.middleware
     async def _answer(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """One request at a time; errors as JSON."""
+        """Handle one request at a time, and convert errors to JSON responses."""
         if request.headers.get("User-Agent", "").startswith("Mozilla/"):
-            # Any page that somebody looks at could have the browser send requests here.
+            # Reject browsers: any web page could make one send requests to this port.
             return web.Response(status=HTTPStatus.FORBIDDEN, text="User agent not allowed\n")
-        await request.read()  # before its turn: nobody waits for a client that sends slowly
+        await request.read()  # read before taking the lock, so that a slow client blocks no other
         try:
             async with self._changing:
                 return await handler(request)
@@ -115,7 +115,7 @@ class Api:
         return _json({"proxies": [proxy.shown() for proxy in proxies]}, HTTPStatus.CREATED)
 
     async def populate(self, bodies: list[ProxyBody]) -> list[Proxy]:
-        """Make these proxies, in place of others of their names; those that are there and the same stay as they are."""
+        """Create these proxies, replacing existing proxies of the same name unless their addresses are unchanged."""
         new = [self._made(body, f" at proxy {number}") for number, body in enumerate(bodies, 1)]
         if twice := {one.name for one in new if sum(one.name == other.name for other in new) > 1}:
             raise RefusedError(HTTPStatus.BAD_REQUEST, f"bad request body: {', '.join(sorted(twice))} is there twice")
@@ -231,15 +231,15 @@ def _json(value: object, status: HTTPStatus = HTTPStatus.OK) -> web.Response:
 
 
 def _valid(made: Callable[[], T]) -> T:
-    """What ``made`` returns, or the answer that says what is wrong with what the client sent."""
+    """Return ``build()``, converting a ValueError into a 400 response."""
     try:
         return made()
-    except ValueError as error:  # msgspec's errors are, too
+    except ValueError as error:  # includes msgspec's errors
         raise RefusedError(HTTPStatus.BAD_REQUEST, f"bad request body: {error}") from None
 
 
 async def _body(request: web.Request, kind: type[T]) -> T:
-    """The JSON of a request, whatever its Content-Type says."""
+    """Decode the request body as JSON, regardless of its Content-Type."""
     data = await request.read()
     return _valid(lambda: decode_body(data, kind))
 

@@ -1,4 +1,6 @@
-"""The options of ``raftkv toxiproxy``. They stand apart from what they start, so that ``raftkv --help`` need not load it."""
+"""The options of ``raftkv toxiproxy``. They are separate from the server so that ``raftkv --help`` does not
+import it.
+"""
 
 from __future__ import annotations
 
@@ -10,22 +12,22 @@ import typer
 
 def toxiproxy(
     host: Annotated[
-        str, typer.Option("--host", help="Where the API listens. Whoever reaches it can open ports here.")
+        str, typer.Option("--host", help="Address of the API. Anyone who can reach it can open ports on this machine.")
     ] = ("localhost"),
-    port: Annotated[int, typer.Option("--port", min=0, max=65535, help="Port of the API; 0: a free one.")] = 8474,
+    port: Annotated[int, typer.Option("--port", min=0, max=65535, help="Port of the API; 0 picks a free port.")] = 8474,
     config: Annotated[
-        Path | None, typer.Option("--config", metavar="FILE", help="JSON list of proxies to begin with.")
+        Path | None, typer.Option("--config", metavar="FILE", help="JSON list of proxies to create at startup.")
     ] = None,
     seed: Annotated[
         int | None,
         typer.Option(
-            "--seed", help="Makes toxicity and jitter the same each time. Without it one is chosen and printed."
+            "--seed", help="Random seed for toxicity and jitter. By default a seed is chosen and printed."
         ),
     ] = None,
 ) -> None:
-    """Put proxies between programs, and make the network between them slow, lossy, cut or broken.
+    """Run TCP proxies that inject network faults: latency, bandwidth limits, partitions and broken connections.
 
-    It speaks the HTTP API of Shopify's toxiproxy, so that every client of that works with it.
+    The server implements the HTTP API of Shopify's toxiproxy, so existing toxiproxy clients work with it.
     """
     from secrets import randbelow
 

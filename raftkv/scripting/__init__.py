@@ -1,4 +1,6 @@
-"""Scripts in Lua, as Redis runs them. Pure: what a script does to the data goes through a function that is passed in."""
+"""Redis-compatible Lua scripting. The package does no I/O: a script accesses data only through a callback that the
+caller provides.
+"""
 
 from raftkv.scripting.engine import Engine
 from raftkv.scripting.program import SEED, Program

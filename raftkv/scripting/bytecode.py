@@ -10,8 +10,8 @@
 ``SETGLOBAL``  is redirected to a name that does not exist, so that it always fails.
 =============  ================================================================================================
 
-A guard is a few instructions before the guarded one. It calls a global whose name no script can spell (lua/core.lua)
-and uses only registers that are free. The format is that of ``lundump.c`` and ``lopcodes.h`` of Lua 5.1.
+A guard is a few instructions inserted before the guarded instruction. It calls a global whose name is not a valid Lua
+identifier (lua/core.lua) and uses only free registers. The format is that of ``lundump.c`` and ``lopcodes.h`` of Lua 5.1.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _MOVE, _LOADK, _LOADBOOL, _LOADNIL, _GETUPVAL, _GETGLOBAL, _GETTABLE, _SETGLOBAL
 _NEWTABLE, _SELF, _ADD, _SUB, _MUL, _DIV, _MOD, _POW, _UNM, _NOT, _LEN, _CONCAT, _JMP, _EQ, _LT, _LE = range(10, 26)
 _TEST, _TESTSET, _CALL, _TAILCALL, _RETURN, _FORLOOP, _FORPREP, _TFORLOOP, _SETLIST, _CLOSE, _CLOSURE = range(26, 37)
 _DATA: Final = 63
-"""Stands for a word that is an operand of the instruction before it."""
+"""Pseudo-opcode for a word that is an operand of the preceding instruction."""
 _JUMPS: Final = frozenset({_JMP, _FORLOOP, _FORPREP})
 _KEEP_A: Final = frozenset({_SETGLOBAL, _SETUPVAL, _SETTABLE, _JMP, _EQ, _LT, _LE, _TEST, _SETLIST, _CLOSE, _DATA})
 _SET_ONLY_A: Final = frozenset({*range(_SETGLOBAL), _NEWTABLE, *range(_ADD, _CONCAT), _TESTSET, _CLOSURE}) - {_LOADNIL}
@@ -39,12 +39,12 @@ _GUARDED: Final = _NEED_OPERAND_KINDS | {_TAILCALL, _SETGLOBAL}
 _NOT_SIMPLE: Final = (_GUARDED | {_CLOSURE}) - {_TAILCALL}
 _OPCODES: Final = bytes(byte & 63 for byte in range(256))
 _PLAIN_CALLS: Final = bytes(byte - _TAILCALL + _CALL if byte & 63 == _TAILCALL else byte for byte in range(256))
-"""Translations of the first byte of an instruction."""
+"""``bytes.translate`` tables for the first byte of an instruction."""
 _NO_DATA_WORDS: Final = 500
 """A function needs more instructions than this before ``SETLIST`` takes an operand word."""
 
 _CONSTANT: Final = 256
-"""Operands from here on name a constant, not a register."""
+"""Operands from this value upwards refer to a constant, not to a register."""
 _NO_JUMP: Final = 131071
 _BX_MAX: Final = 262143
 _REGISTERS_MAX: Final = 250
@@ -59,7 +59,7 @@ class _TooComplexError(Exception):
 
 
 def instrument(dump: bytes) -> bytes | None:
-    """The output of ``string.dump`` with guards. None if a function has no room for them."""
+    """Return the output of ``string.dump`` with guards inserted, or None if they exceed the limits of the format."""
     if not dump.startswith(_HEADER):
         raise ValueError(f"Lua's bytecode begins with {dump[: len(_HEADER)].hex()}; only {_HEADER.hex()} is supported")
     if (simple := _without_tail_calls(dump)) is not None:
@@ -71,7 +71,11 @@ def instrument(dump: bytes) -> bytes | None:
 
 
 def _without_tail_calls(dump: bytes) -> bytes | None:
-    """The quick way, for a script that defines no function and needs no other guard. It can only call the library."""
+    """Turn all tail calls into plain calls, or return None if the script needs more than that.
+
+    This is the fast path for a script that defines no function, and so can only call the library, and needs no other
+    guard.
+    """
     start = len(_HEADER) + 8 + _SIZE.unpack_from(dump, len(_HEADER))[0] + 16
     end = start + 4 * _INT.unpack_from(dump, start - 4)[0]
     ops = dump[start:end:4].translate(_OPCODES)
@@ -127,7 +131,7 @@ class _Function:
         start = at = at + 4
         self._kinds: list[int] = []
         self._nil: int | None = None
-        """The operand that names the constant ``nil``."""
+        """The operand that refers to the constant ``nil``."""
         for _ in range(count):
             if dump[at] == 0:
                 self._nil = _CONSTANT + len(self._kinds)
@@ -181,7 +185,7 @@ class _Function:
         return _abx(_LOADK, register, operand - _CONSTANT) if operand >= _CONSTANT else _abc(_MOVE, register, operand)
 
     def _concat_guard(self, operands: list[int]) -> list[int]:
-        """``total = guard(total, left, right)`` for each two operands."""
+        """Emit ``total = guard(total, left, right)`` for each pair of operands."""
         free = self._registers
         guard = [self._global(free, b"(zero)")]
         for at in range(0, len(operands), 2):
@@ -196,7 +200,7 @@ class _Function:
         return [self._global(free, b"(compare)"), *_if_set(free, call)]
 
     def _key_guard(self, table: int, key: int) -> list[int]:
-        """``guard = guards[type(key)]``, and ``guard(table, key)`` if there is one."""
+        """Emit ``guard = guards[type(key)]``, followed by ``guard(table, key)`` if that guard exists."""
         free = self._registers
         return [
             self._global(free, b"(type)"),
@@ -212,7 +216,10 @@ class _Function:
         return [self._global(free, b"(removal)"), _abc(_MOVE, free + 1, table), _abc(_CALL, free, 2, 1)]
 
     def _tail_call_guard(self, pc: int) -> tuple[int, list[int]]:
-        """The guard and its place. Nothing may come between a call with open results and the call that takes them."""
+        """Return the position and the instructions of a tail call's guard.
+
+        No instruction may come between a call with a variable number of results and the call that consumes them.
+        """
         code, free, start = self._code, self._registers, pc
         while self._ops[start] in {_CALL, _TAILCALL} and not code[start] >> 23:
             start -= 1
@@ -252,7 +259,11 @@ class _Function:
         )
 
     def _operand_guards(self) -> dict[int, list[int]]:
-        """Follows the kinds of registers within each basic block. Only the variable of a numeric loop outlasts one."""
+        """Return the operand guards by position, omitting those that type inference shows to be unnecessary.
+
+        Register types are tracked within each basic block. Only the variable of a numeric loop keeps its type across
+        blocks.
+        """
         rows = list(enumerate(zip(self._ops, self._code, strict=True)))
         targets = {_target(pc, word) for pc, (op, word) in rows if op in _JUMPS}
         guards: dict[int, list[int]] = {}
@@ -304,13 +315,13 @@ class _Function:
         for pc, guard in [*sorted(guards.items()), (len(code), [])]:
             self._code += code[done:pc] + guard
             self._lines += lines[done:pc] + lines[pc : pc + 1] * len(guard)
-            if guard and guard[-1] & 63 == _RETURN:  # its copies of calls keep their own lines
+            if guard and guard[-1] & 63 == _RETURN:  # the calls copied into the guard keep their line numbers
                 self._lines[4 - len(guard) :] = lines[pc : pc + len(guard) - 4]
             done = pc
         self._locals = [(name, moved[start], moved[end]) for name, start, end in self._locals]
 
     def guarded(self) -> bytes:
-        """The prototype with guards, as ``string.dump`` would write it."""
+        """Return the prototype with guards, in the format of ``string.dump``."""
         if not _GUARDED.isdisjoint(self._ops):
             self._insert_guards()
         return b"".join(

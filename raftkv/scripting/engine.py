@@ -1,13 +1,13 @@
-"""Runs Lua 5.1 scripts so that the same script on the same data does the same on every replica.
+"""Runs Lua 5.1 scripts deterministically: the same script on the same data has the same effect on every replica.
 
-A script's steps and memory are counted, never timed. ``lua/`` holds the library that scripts see, and bytecode.py the
-guards that are compiled into them. All of it is part of the meaning of a log entry: a change to a charge or to a single
-instruction moves the point where a script is stopped, and needs a new cluster version.
+A script is limited by counted steps and memory, never by time. ``lua/`` holds the library that scripts see, and
+bytecode.py the guards that are compiled into them. Both are part of the meaning of a log entry: changing a cost or a
+single instruction moves the point at which a script is stopped, and needs a new cluster version.
 
-Scripts run in one *shared* Lua state, because a new state takes milliseconds. Its garbage and its stack depend on this
-node's past, so it never decides that a script needs too much memory or too deep a stack. Such a script is restarted in
-a *private* state, which is the same on every replica. The commands that it already ran are not run again: it gets their
-recorded replies.
+Scripts run in one *shared* Lua state, because creating a state takes milliseconds. The garbage and the stack of that
+state depend on this node's history, so it is never used to decide that a script exceeds the memory or stack limit. Such
+a script is restarted in a *private* state, which is identical on every replica. Commands that the script already ran
+are not executed again: their recorded replies are replayed.
 
 lupa releases the GIL while Lua runs, so a long script blocks the event loop but not the heartbeat thread.
 """
@@ -45,13 +45,13 @@ from raftkv.scripting.values import (
 
 
 class Limits(NamedTuple):
-    """The same on all nodes, or replicas would diverge."""
+    """Resource limits of a script. They must be the same on all nodes, or replicas would diverge."""
 
     steps: int = 500_000_000
     shared_kib: int = 24 * 1024
-    """Everything in the shared state, garbage included."""
+    """Total memory of the shared state, including garbage."""
     private_kib: int = 256 * 1024
-    """What a script may hold."""
+    """Live memory of a script in a private state."""
 
 
 LIMITS: Final = Limits()
@@ -70,7 +70,7 @@ _FILES: Final = (
 )
 _COMPILED_MAX: Final = 1000
 _STACK_WORDS_MAX: Final = 200
-"""More keys and arguments are passed as tables."""
+"""Above this count, keys and arguments are passed as tables instead of on the stack."""
 
 _WORD_STEPS: Final = 80
 _ITEM_STEPS: Final = 45
@@ -80,7 +80,7 @@ _FREE_BYTES: Final = 128
 """Arguments and replies up to these sizes are covered by the fixed cost of a command (lua/redis.lua)."""
 _LONG_BYTES: Final = 1024
 _DEBT_MAX: Final = 10_000
-"""Smaller charges are collected here, and passed to Lua together."""
+"""Charges accumulate in Python up to this many steps and are then passed to Lua together."""
 _ITEM_BYTES: Final = 16
 
 _RESTART: Final = (ENDED, b"restart")
@@ -88,7 +88,7 @@ _OK_VALUE: Final = (b"OK", OK)
 
 
 class _Charge(int):
-    """Steps that a command cost, among the recorded replies."""
+    """The step cost of a command, stored among the recorded replies so that a restart charges it again."""
 
 
 @cache
@@ -106,7 +106,7 @@ def _no_attributes(_value: object, _name: object, _setting: object = None) -> st
 
 
 def _sha1(text: bytes) -> bytes:
-    return sha1(text).hexdigest().encode()  # noqa: S324 -- the name that Redis gives a script, no protection
+    return sha1(text).hexdigest().encode()  # noqa: S324 -- Redis identifies scripts by SHA-1; not used for security
 
 
 class _State:
@@ -132,7 +132,7 @@ class _State:
         self._compiled: dict[tuple[bytes, bool], Any] = {}
 
     def chunk(self, program: Program) -> Any:
-        """The compiled program. Raises CommandError when it does not compile."""
+        """Return the compiled program, from the cache if possible. Raise CommandError if it does not compile."""
         key = program.code, program.function is None
         chunk = self._compiled.get(key)
         if chunk is None:
@@ -147,7 +147,7 @@ class _State:
 
 
 class Engine:
-    """The interpreter of cluster version 4, for one state machine."""
+    """The script interpreter of cluster version 4. Each state machine has its own instance."""
 
     def __init__(self, call: Call, may: May, log: Log) -> None:
         self._call = call
@@ -155,16 +155,16 @@ class Engine:
         self._log = log
         self._shared: _State | None = None
         self._private: _State | None = None
-        """Set while a restarted script runs."""
+        """The private state, set while a restarted script runs."""
         self._recorded: list[Reply] = []
-        """The replies and charges of this run's commands, in case it is restarted."""
+        """The replies and charges of this run's commands, kept in case the script is restarted."""
         self._recorded_bytes = 0
         self._replay: deque[Reply] = deque()
         self._lines_logged = self._lines_to_skip = 0
         self._examining = False
         self._debt = 0
         self._taken: list[Any] = []
-        """Values that Lua sent ahead, because they are too many for one call."""
+        """Values that Lua sent in advance, because they are too many for one call."""
         self._resp = 2
         self._fault: BaseException | None = None
 
@@ -174,7 +174,7 @@ class Engine:
         self._shared_state().chunk(program)
 
     def examine(self, program: Program) -> list[Declaration]:
-        """The functions that a library registers. Raises CommandError."""
+        """Load a library and return the functions that it registers. Raise CommandError if loading fails."""
         self._examining = True
         try:
             row = self.run(program, [], 0)
@@ -185,9 +185,10 @@ class Engine:
         return [(name, flags.split(), text) for name, flags, text in zip(row[::3], row[1::3], row[2::3], strict=True)]
 
     def run(self, program: Program, words: list[bytes], count: int) -> Reply:
-        """The script's reply, or the error that it raised. The first ``count`` words are keys.
+        """Run a script and return its reply, or the error that it raised. The first ``count`` arguments are keys.
 
-        Raises CommandError when it does not compile. Any other exception comes from a command or from this process.
+        Raise CommandError if the script does not compile. Any other exception comes from a command or from this
+        process.
         """
         self._recorded_bytes = self._lines_logged = 0
         try:
@@ -200,7 +201,7 @@ class Engine:
         except CommandError:
             raise
         except BaseException:
-            self._shared = None  # it may have been left in the middle of anything
+            self._shared = None  # the exception may have left it in an inconsistent state
             self._taken.clear()
             raise
         finally:
@@ -247,7 +248,7 @@ class Engine:
 
     def _restart(self, program: Program, words: list[bytes], count: int) -> Any:
         if self._shared_state().settle() > LIMITS.shared_kib // 2:
-            self._shared = None  # its compiled scripts alone take too much
+            self._shared = None  # the compiled scripts alone use too much memory
         self._taken.clear()
         self._replay.extend(self._recorded)
         self._recorded.clear()
@@ -284,7 +285,7 @@ class Engine:
         )
 
     # ------------------------------------------------------------ called by Lua
-    # No exception may leave these: the script could catch it. It is raised again once Lua has returned.
+    # No exception may escape from these methods, since the script could catch it. It is re-raised after Lua returns.
     def _command(self, *values: Any) -> Any:
         try:
             size = 0
@@ -334,7 +335,7 @@ class Engine:
         return reply
 
     def _deliver(self, reply: Reply) -> tuple[Any, ...]:
-        """Charge for a reply, check that it fits, and convert it."""
+        """Charge for a reply, check it against the memory limits, and convert it to Lua values."""
         items, size = measure(reply)
         self._debt += items * _ITEM_STEPS + size // _BYTES_PER_STEP
         memory = size + items * _ITEM_BYTES

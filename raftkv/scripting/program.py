@@ -1,4 +1,4 @@
-"""What the interpreters of all cluster versions have in common."""
+"""Types shared by the script interpreters of all cluster versions."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from typing import Final, NamedTuple
 from raftkv.protocol.replies import Reply
 
 Call = Callable[[list[bytes]], Reply]
-"""Runs a command for a script. Raises CommandError, or returns one."""
+"""Runs a command for a script. An error is either raised or returned as a CommandError."""
 May = Callable[[list[bytes]], int | None]
-"""Whether the script's user may run a command: 1 or 0, and None if there is no such command."""
+"""Returns 1 if the script's user may run a command, 0 if not, and None if the command does not exist."""
 Log = Callable[[int, bytes], None]
 """Receives the level (Redis' 0 to 3) and the text of ``redis.log``."""
 Declaration = tuple[bytes, list[bytes], bytes | None]
-"""Name, flags and description of a function of a library."""
+"""The name, flags and description of a library function."""
 
 SEED: Final = b"\0SEED"
 """A pseudo-command that returns the seed of ``math.random``."""
 
 
 class Program(NamedTuple):
-    """What is run: a script, or a function of a library."""
+    """The code to run: a script, or a function of a library."""
 
     digest: bytes
-    """Names it in errors: SHA-1 of a script, name of a function."""
+    """The identifier used in error messages: the SHA-1 of a script, or the name of a function."""
     code: bytes
-    """Without its first line, if that was of the ``#!`` kind."""
+    """The source code without its ``#!`` line."""
     function: bytes | None = None

@@ -1,4 +1,4 @@
-"""The ``#!`` line of a script or a function library."""
+"""Parses the ``#!`` line of a script or a function library."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from raftkv.errors import CommandError
 
 
 class Head(NamedTuple):
-    """What a script says in its first line, if that begins with ``#!``."""
+    """A script or library, split into the declarations of its ``#!`` line and its body."""
 
     engine: bytes
     name: bytes | None
     flags: frozenset[bytes] | None
-    """None without a first line of this kind: then nothing is declared, as before Redis 7."""
+    """The declared flags, or None if there is no ``#!`` line (the behaviour before Redis 7)."""
     body: bytes
-    """The text without that line, whose place stays empty: lines keep their numbers."""
+    """The source code with the ``#!`` line blanked, so that line numbers are preserved."""
 
 
 FLAGS: Final = frozenset({b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"})
 
 
 def head_of_script(code: bytes) -> Head:
-    """Of the text of EVAL. Raises CommandError."""
+    """Parse the source code passed to EVAL. Raise CommandError if the shebang is invalid."""
     if not code.startswith(b"#!"):
         return Head(b"lua", None, None, code)
     line, separator, rest = code.partition(b"\n")
@@ -47,7 +47,7 @@ _NAME: Final = re.compile(rb"[A-Za-z0-9_]+\Z")
 
 
 def head_of_library(code: bytes) -> Head:
-    """Of the text of FUNCTION LOAD. Raises CommandError."""
+    """Parse the source code passed to FUNCTION LOAD. Raise CommandError if the shebang is missing or invalid."""
     if not code.startswith(b"#!"):
         raise CommandError("Missing library metadata")
     line, separator, rest = code.partition(b"\n")

@@ -1,7 +1,8 @@
-"""Conversions between replies and Lua values, by Redis' rules.
+"""Converts between replies and Lua values, following Redis' rules.
 
-A reply goes into Lua as one value, or as a value and its kind. A short array goes as many values, because Lua builds
-the table faster than lupa does. What a script returns comes back as a flat row (lua/run.lua).
+A reply is passed to Lua as a single value, or as a value and a type tag. A short array is passed as multiple values,
+because Lua builds the table faster than lupa does. A script's result comes back as a flat sequence of values, called a
+row (lua/run.lua).
 """
 
 from __future__ import annotations
@@ -25,20 +26,20 @@ from raftkv.protocol.replies import (
 )
 
 OK, ERROR, ROW, ENDED, CHARGE = range(1, 6)
-"""Kinds of values. lua/redis.lua and lua/run.lua have the same numbers."""
+"""Type tags of values. lua/redis.lua and lua/run.lua use the same numbers."""
 _ROW_MAX: Final = 100
 _ONLY_BYTES: Final = frozenset({bytes})
 _PLAIN: Final = frozenset({bytes, int})
 _TABLE_ITEMS: Final = 10
-"""To make a table costs as much as this many items."""
+"""The cost of creating a table, in items."""
 
 Table = Callable[[Any], Any]
-"""Makes a Lua table of a list or a dict."""
+"""Converts a list or a dict to a Lua table."""
 
 
 # ------------------------------------------------------------------ into Lua
 def measure(reply: Reply) -> tuple[int, int]:
-    """The number of items in a reply and the bytes of its strings."""
+    """Return the number of items in a reply and the total size of its strings in bytes."""
     if isinstance(reply, bytes):
         return 1, len(reply)
     if isinstance(reply, ByProtocol):
@@ -60,7 +61,7 @@ def measure(reply: Reply) -> tuple[int, int]:
 
 
 def to_lua(reply: Reply, resp: int, table: Table) -> tuple[Any, ...]:
-    """The values from which ``redis.call`` makes its result, while the script speaks RESP ``resp``."""
+    """Return the values from which ``redis.call`` builds its result, for a script that uses RESP version ``resp``."""
     kind = type(reply)
     if kind is list and len(reply) <= _ROW_MAX and _PLAIN.issuperset(map(type, reply)):
         return (0, ROW, *reply)
@@ -112,7 +113,10 @@ def _aggregate(reply: Any, resp: int, table: Table) -> Any:
 
 
 def command_words(values: Sequence[Any]) -> list[bytes]:
-    """The arguments of ``redis.call``, with numbers as Redis writes them. Raises CommandError for other types."""
+    """Convert the arguments of ``redis.call`` to bytes, formatting numbers as Redis does.
+
+    Raise CommandError for a value that is neither a string nor a number.
+    """
     return [value if type(value) is bytes else _number_word(value) for value in values]
 
 
@@ -132,12 +136,12 @@ _KEY_TYPES: Final = frozenset({bytes, int, str})
 
 
 def to_integer(value: float) -> int:
-    """A Lua number as the integer that Redis replies."""
+    """Convert a Lua number to an integer reply, as Redis does."""
     return int(value) if math.isfinite(value) and -_INT64 <= value < _INT64 else -_INT64
 
 
 def from_lua(row: Iterator[Any]) -> Reply:
-    """The next reply in a flattened row."""
+    """Decode the next reply from a flattened row."""
     value = next(row)
     kind = type(value)
     if kind is bytes or (kind is int and value < _INT64):
@@ -169,19 +173,19 @@ def _special(kind: int, row: Iterator[Any]) -> Reply:
 
 
 def _map(pairs: list[tuple[Reply, Reply]]) -> Reply:
-    """A dict, unless keys are aggregates or became equal, as 1.1 and 1.2 do."""
+    """Build a map reply. It is a dict unless keys are aggregates or collide after conversion, as 1.1 and 1.2 do."""
     if _KEY_TYPES.issuperset([type(key) for key, _ in pairs]) and len(found := dict(pairs)) == len(pairs):
         return found
     return ByProtocol(list(chain.from_iterable(pairs)), Named(pairs))
 
 
 def c_string(text: bytes) -> bytes:
-    """The text up to its first zero byte, which is all that Redis sends of a status or an error."""
+    """Truncate the text at its first zero byte, as Redis does for status and error replies."""
     return text.partition(b"\0")[0]
 
 
 def error_reply(text: bytes) -> CommandError:
-    """The error whose line is ``text``; the first word is its code."""
+    """Parse an error line into a CommandError. The first word is the error code."""
     line = text.decode("utf-8", "surrogateescape")
     code, _, message = line.partition(" ")
     return CommandError(message, code=code if message else line)

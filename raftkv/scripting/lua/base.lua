@@ -19,7 +19,7 @@ core.null = newproxy() -- cjson.null
 -- table that ever had such a key is therefore traversed in sorted order, with objects in the order of their serials.
 local NONE = {}
 local serials, objects = NONE, NONE -- from object to serial and back
-local sorted = NONE -- by table: true, or its keys as of the last traversal
+local sorted = NONE -- for each such table: true, or its keys as of the last traversal
 
 local function forget() serials, objects, sorted = NONE, NONE, NONE end
 
@@ -179,7 +179,7 @@ function G.unpack(...)
   return unpack(...)
 end
 
--- What a script could learn about memory differs between replicas.
+-- These results are constants, because real memory statistics differ between replicas.
 local GC_OPTIONS = { stop = 0, restart = 0, collect = 0, count = 0, step = false, setpause = 200, setstepmul = 200 }
 
 function G.collectgarbage(...)
@@ -298,7 +298,7 @@ end
 
 -- ------------------------------------------------------------ coroutines
 local create, resume, status = coroutine.create, coroutine.resume, coroutine.status
-local threads -- of this run; each has a hook of its own, which Lua keeps by address
+local threads -- the coroutines of this run; each has its own hook, which Lua stores by address
 
 local function release_threads()
   for at = 1, #threads do debug.sethook(threads[at]) end

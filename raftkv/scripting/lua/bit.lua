@@ -1,4 +1,4 @@
--- bit, as LuaBitOp has it, and the conversions between numbers and bytes that struct and cmsgpack share.
+-- The bit library, compatible with LuaBitOp, and the number/byte conversions that struct and cmsgpack share.
 
 local core = ...
 local bad_type, spend = core.bad_type, core.spend
@@ -34,7 +34,7 @@ end
 
 local Bit = {}
 
--- `both` is what each bit that is set on both sides takes away from their sum.
+-- OR and XOR are computed as left + right - both * (left AND right).
 for name, both in pairs({ band = false, bor = 1, bxor = 2 }) do
   Bit[name] = function(...)
     local count, result, other = select("#", ...), ...
@@ -48,7 +48,7 @@ for name, both in pairs({ band = false, bor = 1, bxor = 2 }) do
   end
 end
 
-local SHIFTS = {} -- the distances that need no conversion
+local SHIFTS = {} -- the shift counts that need no conversion
 for by = 0, 31 do SHIFTS[by] = by end
 
 for name, shift in pairs({
@@ -91,7 +91,7 @@ end
 core.G.bit, core.band = core.protect(Bit), band
 
 -- ------------------------------------------------------------ numbers and bytes, most significant first
--- A whole number in two's complement of 64 bits, cut or padded with zeros to `size` bytes.
+-- Encodes an integer as 64-bit two's complement, truncated or padded with zeros to `size` bytes.
 local function integer_bytes(value, size)
   local a, b, c, d = value % 256, value % 2 ^ 16, value % 2 ^ 24, value % 2 ^ 32
   if size == 1 then return char(a) end
@@ -105,7 +105,7 @@ local function integer_bytes(value, size)
   return char(unpack(bytes, 1, size))
 end
 
--- Of more than eight bytes, only the last eight count.
+-- Decodes a big-endian integer. Only the last eight bytes are significant.
 local function integer_of(text, signed)
   local high, low, size = 0, 0, #text
   if size == 4 then
@@ -125,7 +125,7 @@ end
 
 local function rounded(value) return value < 2 ^ 52 and value + 2 ^ 52 - 2 ^ 52 or value end -- halves to even
 
--- IEEE 754 of 4 or 8 bytes.
+-- Encodes a number as an IEEE 754 float of 4 or 8 bytes.
 local function float_bytes(value, size)
   local digits, bias = size == 4 and 23 or 52, size == 4 and 127 or 1023
   local sign = (value < 0 or 1 / value < 0) and 1 or 0

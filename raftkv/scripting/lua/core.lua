@@ -1,4 +1,4 @@
--- Limits, error positions and read-only tables: what the other files of the script library build on.
+-- Limits, error positions and read-only tables. The other files of the script library build on these.
 --
 -- A script starts in the shared Lua state and may be restarted in a private one (see engine.py). Until it leaves the
 -- shared state it must execute the same instructions in both, because instructions are what is counted. So no file of
@@ -16,7 +16,7 @@ local core = { host = host, REPLY_BYTES = PRIVATE_KIB * 1024 }
 -- A step is one instruction. Work done in C or in the host is charged at about one step per 10 ns.
 local INTERVAL = 1000 -- instructions between two calls of the hook
 local SAMPLE_TICKS = 64 -- calls of the hook between two windows of sampling.lua
-local LONG = 1024 -- bytes from which a string is charged for by its length
+local LONG = 1024 -- strings longer than this many bytes are charged by length
 local SHARED_DEPTH = 5000 -- a stack overflow would change the depth limit of the shared state for later scripts
 local STEPS_PER_KIB = 400 -- to allocate and free small objects
 local STOP = {}
@@ -147,7 +147,7 @@ function core.arm_coroutine(thread)
   sethook(thread, tick, "", INTERVAL)
 end
 
--- When a table with objects as keys is resized depends on their addresses. From now on memory must not cost steps.
+-- A table with object keys is resized at points that depend on addresses, so memory must stop costing steps.
 function core.stop_charging_memory() exact = false end
 
 function core.stopped() return stop end
@@ -175,7 +175,7 @@ local function renamed(text, callee)
   return "bad argument #" .. number .. " to '" .. (callee.name or name) .. "'" .. reason
 end
 
--- The error as Redis would have raised it. `level` is the frame that raised it, counted from the caller.
+-- Rewrites an error as Redis would have raised it. `level` is the frame that raised it, counted from the caller.
 function core.placed(message, level, thread)
   if type(message) ~= "string" then return message end
   copy(#message)
@@ -195,7 +195,7 @@ function core.placed(message, level, thread)
   end
 end
 
--- Source and line of the innermost function of the script.
+-- Returns the source name and line of the script's innermost frame.
 function core.position()
   for level = 2, math.huge do
     local info = getinfo(level, "Sl")
@@ -214,14 +214,14 @@ local function bad_type(position, name, wanted, ...)
   bad_argument(position, name, wanted .. " expected, got " .. kind)
 end
 
--- A string or a number as a string, else nil.
+-- Converts a string or a number to a string. Returns nil for other types.
 local function to_string(value)
   local kind = type(value)
   if kind == "string" then return value end
   if kind == "number" then return value .. "" end
 end
 
--- A number or a numeric string as a C `long`, else nil.
+-- Converts a number or a numeric string to a C `long`. Returns nil for other values.
 local function to_long(value)
   value = value and tonumber(value)
   if not value then return nil end
@@ -229,7 +229,7 @@ local function to_long(value)
   return value >= 0 and value - value % 1 or value + -value % 1
 end
 
--- The same as a C `int`.
+-- Like to_long, for a C `int`.
 local function to_int(value)
   value = to_long(value)
   if not value or (value >= -2 ^ 31 and value < 2 ^ 31) then return value end
@@ -239,10 +239,10 @@ end
 
 -- ------------------------------------------------------------ read-only tables
 local real = {} -- the contents of each read-only table
-local library = {} -- its functions, which a script calls without a tail call so that its own frame stays
+local library = {} -- library functions; a script calls them without a tail call, so that its own frame is kept
 environment["(library)"] = library
 
-local made_in_run = {} -- as a metatable: those that were created while the script ran
+local made_in_run = {} -- metatable that adds the library functions created during the current run
 setmetatable(library, made_in_run)
 
 local function forget_functions() made_in_run.__index = nil end
@@ -285,7 +285,7 @@ function core.seal()
   core.settle()
 end
 
--- The function for a text, or nil and the compiler's message.
+-- Compiles source code and inserts the guards. Returns the function, or nil and the compiler's message.
 function core.compile(code, name)
   if sub(code, 1, 1) == "\27" then return nil, "bytecode is not accepted" end
   local plain, message = loadstring(code, name)

@@ -1,18 +1,18 @@
 -- Charges `next` for the empty slots that it passes over in a large table from which entries were removed.
 --
--- Lua does not shrink such a table, and does not reveal its capacity. So some of the removals count the entries of
--- their table, and the largest count stands for the capacity.
+-- Lua does not shrink such a table and does not reveal its capacity. So a sample of the removals counts the entries of
+-- the table, and the largest count serves as an estimate of the capacity.
 
 local core = ...
 local spend, type, next, rawget, setmetatable = core.spend, type, next, rawget, setmetatable
 
-local LARGE = 256 -- entries from which a table is tracked
-local REMOVALS = 251 -- one removal in this many is looked at
+local LARGE = 256 -- a table with at least this many entries is tracked
+local REMOVALS = 251 -- one removal in this many is sampled
 local STARTS = 256 -- traversals between two checks of how many entries are left
 local SLOTS_PER_STEP = 6
 local WEAK_KEYS = { __mode = "k" }
 
-local tracked -- by table: its record
+local tracked -- maps each tracked table to its record
 local removals = 0
 
 local function track(tables)
@@ -59,7 +59,7 @@ function core.note_removal(table)
 end
 core.environment["(removal)"] = core.note_removal
 
--- When a table with dead keys is resized depends on addresses, so it is replaced after each collection.
+-- A table with dead keys is resized at points that depend on addresses, so `tracked` is rebuilt after each collection.
 function core.after_collection()
   if not tracked then return end
   local old = tracked
@@ -85,7 +85,7 @@ local function leading_slots(table, record, first)
   return record.drained + record.spacing
 end
 
--- Takes what `next(table, key)` returned, and returns it.
+-- Charges for a call of `next(table, key)`. Takes the results of that call and returns them unchanged.
 function core.charge_next(table, key, found, ...)
   local record = tracked[table]
   if found == nil then

@@ -1,4 +1,4 @@
--- cjson: the texts, errors and limits of lua-cjson as Redis builds it.
+-- The cjson library, with the output, errors and limits of lua-cjson as Redis builds it.
 
 local core = ...
 local fail, spend, build, bad_argument, bad_type = core.fail, core.spend, core.build, core.bad_argument, core.bad_type
@@ -21,7 +21,7 @@ local ESCAPES = {
 }
 for code = 0, 31 do ESCAPES[char(code)] = ESCAPES[char(code)] or format("\\u%04x", code) end
 
--- Of the call in progress; no code of a script runs during one.
+-- State of the call in progress. No script code runs during a call.
 local settings, number_format, pieces, size, bytes
 
 local function escaped(text)
@@ -46,7 +46,7 @@ local function number_text(value)
   return format(number_format, value)
 end
 
--- The length of a table that is an array, nil for any other.
+-- Returns the length of a table that is an array, and nil for any other table.
 local function array_length(table)
   local most, count = 0, 0
   for key in iterator(table), table do
@@ -132,7 +132,7 @@ local function unicode_at(text, at)
   return utf8((code - 0xD800) * 1024 + second - 0xDC00 + 0x10000), at + 10
 end
 
--- The string whose first character is at `at` and the position after it, or nil, an error and its position.
+-- Parses a string whose first character is at `at`. Returns it and the next position, or nil, an error and its position.
 local function string_at(text, at)
   local parts = {}
   while true do
@@ -153,7 +153,7 @@ local function string_at(text, at)
   end
 end
 
--- What strtod reads at `at`.
+-- Returns the numeral that strtod would read at `at`.
 local function numeral_at(text, at)
   local found, exponent = match(text, "^[+-]?0[xX]%x*%.?%x*", at), "^[pP][+-]?%d+"
   if not (found and find(found, "[xX]%.?%x")) then
@@ -164,7 +164,7 @@ local function numeral_at(text, at)
   return match(word, "^[+-]?infinity") or match(word, "^[+-]?inf") or match(word, "^[+-]?nan")
 end
 
--- Kind and value of the next token, its position and the position after it. An error takes the place of the kind.
+-- Returns the type, value, start and end of the next token. On an error, the message replaces the type.
 local function token(text, at)
   at = find(text, "[^ \t\r\n]", at) or #text + 1
   local first = sub(text, at, at)
@@ -185,7 +185,7 @@ local function token(text, at)
 end
 
 -- ------------------------------------------------------------ decode: values
--- Each function tries the usual spelling with one pattern, and leaves the rest and all errors to `token`.
+-- Each function has a fast path that uses one pattern, and leaves other input and all errors to `token`.
 local function unexpected(wanted, kind, at) fail("Expected " .. wanted .. " but found " .. kind .. " at character " .. at) end
 
 local SCALARS = { T_STRING = true, T_NUMBER = true, T_BOOLEAN = true, T_NULL = true }
@@ -200,7 +200,7 @@ local function key_at(text, at)
   return after - 1, key
 end
 
--- Whether the aggregate ends here, and the position after the separator.
+-- Returns whether the aggregate ends here, and the position after the separator.
 local function separator_at(text, at, closing, wanted)
   local kind, _, place, after = token(text, at)
   if kind ~= "T_COMMA" and kind ~= closing then unexpected(wanted, kind, place) end
@@ -235,7 +235,7 @@ local function array_at(text, at, depth)
   end
 end
 
--- A value and the position after it.
+-- Parses a value. Returns it and the position after it.
 function value_at(text, at, depth)
   local code = byte(text, at) or 0
   if code == 32 then
@@ -282,7 +282,7 @@ local function switch_option(field, third)
 end
 
 local INT_MAX = 2147483647
-local OPTIONS = { -- by function: for each argument, how to read it and which setting it is
+local OPTIONS = { -- for each function, the parser and the setting name of each argument
   encode_max_depth = { { integer_option("encode_depth", 1, INT_MAX) } },
   decode_max_depth = { { integer_option("decode_depth", 1, INT_MAX) } },
   encode_number_precision = { { integer_option("precision", 1, 14) } },
@@ -295,7 +295,7 @@ local OPTIONS = { -- by function: for each argument, how to read it and which se
 }
 
 local function new()
-  local own = DEFAULTS -- until the script changes one; then a copy, until it ends
+  local own = DEFAULTS -- replaced by a copy when the script changes a setting, and reset after the run
   local module = { null = null, _NAME = "cjson", _VERSION = "2.1.0" }
   local function reset() own = DEFAULTS end
 

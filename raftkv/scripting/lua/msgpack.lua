@@ -1,4 +1,4 @@
--- cmsgpack, as Redis has it.
+-- The cmsgpack library, compatible with Redis.
 
 local core = ...
 local fail, bad_type, to_int, real = core.fail, core.bad_type, core.to_int, core.real
@@ -9,7 +9,7 @@ local byte, char, sub = string.byte, string.char, string.sub
 local DEPTH_MAX = 16 -- deeper tables are packed as nil
 
 -- ------------------------------------------------------------ pack
--- A code and an unsigned number, in the shortest of 1, 2, 4 and 8 bytes. `code` is that of the 1-byte form.
+-- Encodes a type code and an unsigned number in the shortest of 1, 2, 4 and 8 bytes. `code` is for the 1-byte form.
 local function sized(code, size)
   if size < 256 then return char(code, size) end
   if size < 65536 then return char(code + 1, (size - size % 256) / 256, size % 256) end
@@ -103,7 +103,7 @@ local function map_at(data, at, count)
   return map, at
 end
 
--- A value and the position after it.
+-- Decodes a value. Returns it and the position after it.
 function value_at(data, at)
   local code, text = byte(data, at), nil
   if not code then fail(MISSING) end
@@ -121,7 +121,7 @@ function value_at(data, at)
   return (code <= 0xDB and take or code <= 0xDD and array_at or map_at)(data, at, integer_of(text))
 end
 
--- Without a limit and an offset, all values. Otherwise the next offset, and at most `limit` values.
+-- Returns all values if limit and offset are 0. Otherwise returns the next offset and at most `limit` values.
 local function values_of(limit, offset, name, ...)
   local data = core.to_string((...)) or bad_type(1, name, "string", ...)
   if limit < 0 or offset < 0 then

@@ -21,7 +21,7 @@ local STAR, PLUS, MINUS, QUESTION, ZERO, NINE, LETTER_B, LETTER_F = byte("*+-?09
 local ONE, OPEN, CLOSE, POSITION, END, BALANCE, FRONTIER, BACKREFERENCE, INVALID = 1, 2, 3, 4, 5, 6, 7, 8, 9
 
 -- ------------------------------------------------------------ parsing
--- From a byte to whether one of the classes holds it, filled on demand.
+-- Metatable of a lazily filled table that maps a byte to whether it belongs to one of the character classes.
 local SET = {
   __index = function(set, code)
     local found = false
@@ -34,7 +34,7 @@ local SET = {
   end,
 }
 
--- The single-character class at `at` as a pattern of its own and the position after it, or nil and an error.
+-- Returns the character class at `at` as a separate pattern and the position after it, or nil and an error.
 local function class_at(pattern, at)
   local code = byte(pattern, at)
   if code == PERCENT then
@@ -99,7 +99,7 @@ local function item_at(plan, pattern, at)
   return item, after
 end
 
--- The bytes with which a match of the items from `item` on can begin, or nil if that is not known.
+-- Returns the set of bytes that can start a match of `item` and its successors, or nil if that is unknown.
 local function first_bytes(item)
   local classes = {}
   while item and item.kind <= END and #classes < 8 do
@@ -111,7 +111,7 @@ local function first_bytes(item)
   end
 end
 
--- Adds the linked items to a plan, and replaces the estimate of `choices` by their number.
+-- Adds the linked list of items to a plan, and replaces the estimate in `choices` with the exact number.
 local function parse(plan)
   local pattern = match(plan.pattern, "^%Z*") -- Lua 5.1 ends a pattern at a zero byte
   local at, head = plan.anchored and 2 or 1, {}
@@ -181,7 +181,7 @@ local function repeated(text, at, item, bounds)
   end
 end
 
--- The position after a match of the items from `item` on at `at`. Capture n is bounds[n] to bounds[-n].
+-- Matches `item` and its successors at `at` and returns the next position. Capture n spans bounds[n] to bounds[-n].
 function attempt(text, at, item, bounds)
   while item do
     local kind = item.kind
@@ -226,7 +226,7 @@ local function captures(plan, text, bounds, number)
   return value, captures(plan, text, bounds, number + 1)
 end
 
--- The bounds of the first match from `at` on, and those of its captures.
+-- Returns the bounds of the first match at or after `at`, and the bounds of its captures.
 local function search(plan, text, at)
   local first, item, bounds = plan.first, plan.head.next, {}
   for start = at, plan.anchored and at or #text + 1 do
@@ -239,7 +239,7 @@ local function search(plan, text, at)
 end
 
 -- ------------------------------------------------------------ choosing the matcher
-local plans, planned, allowance -- of this run
+local plans, planned, allowance -- reset for each run
 
 local function forget_plans() plans = nil end
 
@@ -261,8 +261,8 @@ local function plan_of(pattern)
   return plan
 end
 
--- Whether C may match the pattern against `size` bytes. If so, its worst case has been charged at a
--- discount. The second result is what to add if there is no match, which is when the worst case tends to occur.
+-- Returns whether the C matcher may run on `size` bytes. If so, part of its worst case has been charged. The second
+-- result is the extra charge if there is no match, which is when the worst case tends to occur.
 local function fits_c(plan, size)
   if #plan.pattern <= PATTERN_MAX then
     local degree = plan.anchored and plan.choices or plan.choices + 1
@@ -298,7 +298,7 @@ local function charged(plan, text, at, first, last, ...)
   return first, last, ...
 end
 
--- As string.find, for a plan that `fits_c` has refused.
+-- Like string.find, for a plan that `fits_c` has rejected.
 local function scan(plan, text, at)
   if is_linear(plan, #text - at) then return charged(plan, text, at, find(text, plan.pattern, at)) end
   local first, last, bounds = search(plan, text, at)
@@ -313,7 +313,7 @@ local function matched(text, first, last, ...)
   return sub(text, first, last)
 end
 
--- Text, pattern and start of a search; nothing if C will refuse the arguments.
+-- Returns the text, pattern and start of a search, or nothing if the C function will reject the arguments.
 local function arguments(text, pattern, at)
   if type(text) ~= "string" or type(pattern) ~= "string" then
     text, pattern = to_string(text), to_string(pattern)
@@ -329,7 +329,7 @@ end
 local String = {}
 core.String = String
 
--- The share of 64 bytes of a text, from `at` on, at which C has to compare the needle.
+-- Returns the fraction of the 64 bytes starting at `at` that equal the needle's first byte, and so cost a comparison.
 local function near_matches(text, needle, at)
   local first = sub(needle, 1, 1)
   local class = first == "\0" and "%z" or find(first, "%w") and first or "%" .. first
@@ -378,7 +378,7 @@ function String.gmatch(...)
   local text, pattern = ...
   text, pattern = arguments(text, pattern)
   if not text then return gmatch(...) end
-  if byte(pattern) == CARET then pattern = "%" .. pattern end -- here it is no anchor
+  if byte(pattern) == CARET then pattern = "%" .. pattern end -- in gmatch, ^ is not an anchor
   local plan, at = plan_of(pattern), 1
   if fits_c(plan, #text) then return gmatch(text, pattern) end
   local function advance(first, last, ...)

@@ -10,7 +10,7 @@ local COMMAND = 650 -- steps that every command costs; the host charges for the 
 local WORDS_MAX = 1000 -- a call into the host needs room on a stack of 8000 values
 
 -- ------------------------------------------------------------ commands
--- The host returns a plain value, or a value and its kind (values.py has the same numbers).
+-- The host returns a plain value, or a value and a type tag (values.py uses the same numbers).
 local OK, ERROR, ROW, ENDED = 1, 2, 3, 4 -- and CHARGE: steps, kind, the size of the reply, then the reply
 
 local function answer(value, kind, ...)

@@ -45,7 +45,7 @@ local function add_pairs(table, kind, depth)
   return true
 end
 
--- Adds a table that has one of the fields by which Redis knows other replies than arrays.
+-- Adds a table that has one of the fields that mark a non-array reply in Redis. Returns nil for other tables.
 local function add_typed(table, depth)
   local field = rawget(table, "err")
   if field and type(field) == "string" then return add_special(FAILURE, field) end
@@ -98,7 +98,7 @@ end
 -- ------------------------------------------------------------ a run
 local body, body_bytes -- the function to run, and the size of its arguments
 
--- The hook is armed only in here, where an error is caught.
+-- The step hook is installed only inside this function, which runs under xpcall.
 local function counted()
   arm(body_bytes)
   local value = body()
@@ -154,7 +154,7 @@ local function split(count, ...)
 end
 
 -- ------------------------------------------------------------ function libraries
--- A library is run anew for each call of one of its functions, so that nothing it keeps outlives the call.
+-- A library is run again for each call of one of its functions, so that no state outlives the call.
 local FLAGS = {
   ["no-writes"] = true, ["allow-oom"] = true, ["allow-stale"] = true, ["no-cluster"] = true,
   ["allow-cross-slot-keys"] = true,
@@ -254,7 +254,7 @@ function core.run_tables(chunk, name, argument_bytes, keys, arguments)
   return finish(xpcall(counted, failed))
 end
 
--- The same with the keys and arguments on the stack, which is faster.
+-- Like run_tables, but takes the keys and arguments on the stack, which is faster.
 function core.run(chunk, name, argument_bytes, count, ...)
   return core.run_tables(chunk, name, argument_bytes, split(count, ...))
 end

@@ -1,15 +1,15 @@
 -- Charges for work that hides within one instruction: calls of C functions, and long lists of values.
 --
--- A guard at each such place would slow every script down. Instead, a script that runs for long is followed
--- instruction by instruction for a short window now and then, and what is seen there is charged for the whole period.
--- Windows are placed by the count of steps, so every replica sees the same ones.
+-- A guard at each such instruction would slow every script down. Instead, a long-running script is periodically
+-- single-stepped for a short window, and the work observed in that window is extrapolated to the whole period.
+-- Windows are scheduled by step count, so they are the same on every replica.
 
 local core = ...
 local spend, type, find = core.spend, type, string.find
 local sethook, getinfo, getlocal = debug.sethook, debug.getinfo, debug.getlocal
 
 local REGISTERS_MAX = 256 -- a frame with more slots holds the values of `...` or of a call
-local SCRIPT = 3 -- the level of the interrupted function, for what the hook calls
+local SCRIPT = 3 -- stack level of the interrupted function, as seen from a function that the hook calls
 
 -- Steps for a call of a C function that converts its arguments to numbers, and the first such argument.
 local STEPS, FIRST_NUMBER = {}, {}
@@ -23,13 +23,13 @@ declare(1, 1, tonumber, string.char)
 declare(0, 1, select)
 declare(0, 2, string.sub, string.byte, unpack, error)
 
--- The slots of the interrupted frame, rounded down to a power of two. Their contents may be left from earlier scripts.
+-- Counts the interrupted frame's slots, rounded down to a power of two. Their contents may be left from earlier scripts.
 local function slots(least)
   while getlocal(SCRIPT, least * 2) do least = least * 2 end
   return least
 end
 
--- By how far strtod reads.
+-- Returns the cost of converting a string to a number, based on how far strtod reads.
 local function conversion_steps(text)
   local _, length = find(text, "^%s*[+-]?0[xX][%x.pP%s]*")
   if not length then _, length = find(text, "^[%s%d.eE+-]*") end
@@ -61,7 +61,7 @@ local function watch(event)
   if left <= 0 then core.resume_counting() end
 end
 
--- Called by the step hook, once in `period` instructions. Lengths vary so that windows do not keep step with a loop.
+-- Called by the step hook every `period` instructions. Window lengths vary so that they do not synchronize with a loop.
 function core.open_window(period, spent)
   left = 32 + (spent - spent % 1) % 31
   weight = period / left

@@ -1,4 +1,4 @@
--- string, table and math. The functions of C do the work and check the arguments; these charge for it.
+-- The string, table and math libraries. The C functions do the work and check arguments; these wrappers charge for it.
 
 local core = ...
 local G, real, spend, copy, build = core.G, core.real, core.spend, core.copy, core.build

@@ -1,4 +1,4 @@
--- struct, as Redis has it.
+-- The struct library, compatible with Redis.
 
 local core = ...
 local fail, bad_argument, bad_type, to_string, band = core.fail, core.bad_argument, core.bad_type, core.to_string, core.band
@@ -12,8 +12,8 @@ local COUNTED = { i = true, I = true, c = true, ["!"] = true }
 local FORMATS_MAX = 64
 
 -- ------------------------------------------------------------ formats
--- A field for each option. One that stores nothing has size 0, and one that is wrong has the `error` to raise when it
--- is reached.
+-- Parses a format into one field per option. A field that stores nothing has size 0. An invalid field has an `error`,
+-- which is raised when the field is reached.
 local function parse(format)
   local fields, at, little, alignment = {}, 1, true, 1
   while true do
@@ -45,7 +45,7 @@ local function parse(format)
   end
 end
 
-local formats, cached -- of this run
+local formats, cached -- cache of parsed formats, reset for each run
 
 local function forget_formats() formats = nil end
 

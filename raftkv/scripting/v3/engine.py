@@ -1,13 +1,14 @@
-"""Runs scripts in Lua 5.1: the same script on the same data does the same on every replica.
+"""Runs Lua 5.1 scripts deterministically for cluster versions 2 and 3.
 
-What a script may use is in ``lua/``: core.lua begins with why. It spends steps and memory that are counted, not timed.
-Most scripts share one state of Lua for as long as the node lives. That state has a past, which no other replica shares:
-how much garbage it holds, for example. So it never decides that a script needs too much. A script that gets
-too large for it is run again from its beginning in a state of its own, and is told there what its commands have answered
-already; it notices nothing. There every byte is the same on all replicas, and the limit, too.
+``lua/`` holds the library that scripts see. A script is limited by counted steps and memory, never by time.
 
-Lua is embedded by lupa, which frees the interpreter's lock while Lua runs: a long script keeps the event loop,
-but not the thread that tells the other members that this node lives.
+Most scripts share one Lua state for the lifetime of the node. That state differs between replicas, for example in how
+much garbage it holds, so it is never used to decide that a script needs too much memory. A script that outgrows it is
+restarted in a private state, where the recorded replies of its commands are replayed, so that the script cannot notice
+the restart. Memory use in a private state is the same on all replicas, so all of them reach the limit at the same
+point.
+
+lupa releases the GIL while Lua runs, so a long script blocks the event loop but not the heartbeat thread.
 """
 
 from __future__ import annotations
@@ -29,22 +30,22 @@ from raftkv.scripting.v3.source import BYTECODE, NAMELESS, counted, without_tail
 from raftkv.scripting.v3.values import ENDED, ERROR, LONG_BYTES, OK, ROW, error_text, failure, into, out_of, whole
 
 WORDS_MAX: Final = 200
-"""More keys and arguments go as tables, and not on the stack."""
+"""Above this count, keys and arguments are passed as tables instead of on the stack."""
 COMPILED_MAX: Final = 1000
-"""Functions that a state keeps; all are compiled anew when there are more."""
+"""The number of compiled functions that a state caches. The cache is cleared when it is full."""
 TIDY_RUNS: Final = 64
-"""After so many scripts the shared state looks whether there is garbage to collect."""
+"""The number of runs between two checks for garbage in the shared state."""
 _PARTS: Final = ("strings", "json", "binary", "redis")
 
 
 class Limits(NamedTuple):
-    """They are the same on all nodes, or replicas would differ."""
+    """Resource limits of a script. They must be the same on all nodes, or replicas would diverge."""
 
     steps: int = 500_000_000
     shared_kib: int = 24 * 1024
-    """All scripts together, until garbage is collected; whoever needs more gets a state of its own."""
+    """Total memory of the shared state, including garbage. A script that needs more is restarted in a private state."""
     own_kib: int = 256 * 1024
-    """In that."""
+    """Memory of a script in a private state."""
 
 
 LIMITS: Final = Limits()
@@ -56,7 +57,7 @@ _BEGIN_AGAIN: Final = (ENDED, b"again")
 _DONE: Final = (b"OK", OK)
 _DONE_AT_THE_END: Final = (OK, b"OK")
 _OWN: Final = frozenset({b"\0known", b"\0resp", b"\0log"})
-"""What is no command, but of `redis`."""
+"""Pseudo-commands that implement functions of the ``redis`` table."""
 
 
 @cache
@@ -73,11 +74,11 @@ def _patched(code: bytes) -> bytes:
 
 
 def _sha1(text: bytes) -> bytes:
-    return sha1(text).hexdigest().encode()  # noqa: S324 -- the name that Redis gives a script, no protection
+    return sha1(text).hexdigest().encode()  # noqa: S324 -- Redis identifies scripts by SHA-1; not used for security
 
 
 class _State:
-    """One state of Lua with all that scripts may use."""
+    """A Lua state with the script library."""
 
     def __init__(self, call: Callable[..., Any], take: Callable[..., None], *, alone: bool) -> None:
         self.lua = LuaRuntime(
@@ -88,7 +89,7 @@ class _State:
             attribute_filter=_hidden,
         )
         self.disarm = self.lua.eval(b"debug.sethook")
-        """Removes the step hook. A run leaves it armed, and it would stop whatever Lua code came next."""
+        """Removes the step hook. A run leaves the hook installed, and it would stop the next Lua code that runs."""
         core = self.lua.execute(_text("core"), call, take, _patched, _sha1, *LIMITS, alone, name=b"=prelude")
         for part in _PARTS:
             self.lua.execute(_text(part), core, name=b"=prelude")
@@ -100,7 +101,7 @@ class _State:
         self.compiled: dict[bytes, Any] = {}
 
     def made(self, program: Program, code: bytes) -> Any:
-        """The function that ``code`` is. Raises CommandError when it does not compile."""
+        """Compile ``code`` to a Lua function. Raise CommandError if it does not compile."""
         try:
             made = self.compile(code, b"@user_script" if program.function is None else b"@user_function")
         except MemoryError:
@@ -112,7 +113,7 @@ class _State:
         return made
 
     def function(self, program: Program) -> Any:
-        """:meth:`made` of a program, kept."""
+        """Return the compiled program, from the cache if possible."""
         found = self.compiled.get(program.code)
         if found is None:
             found = self.made(program, counted(program.code))
@@ -123,28 +124,27 @@ class _State:
 
 
 class Engine:
-    """Of one state machine."""
+    """The script interpreter of cluster versions 2 and 3. Each state machine has its own instance."""
 
     def __init__(self, call: Call, may: May, log: Log) -> None:
-        """``may`` tells whether a command is allowed (None: there is none); ``log`` gets what scripts say, by Redis' levels."""
         self._call = call
         self._may = may
         self._log = log
         self._shared: _State | None = None
         self._runs = 0
         self._answered: list[Reply] = []
-        """What the commands of this run have answered, in case that it has to begin again."""
+        """The replies of this run's commands, kept in case the script is restarted."""
         self._again: deque[Reply] = deque()
-        """What is answered again, without running a command."""
+        """The recorded replies that a restarted script has yet to receive."""
         self._again_silently = False
         self._taken: list[Any] = []
-        """The beginning of a long row of replies."""
+        """The first part of a long result, which Lua sent in advance."""
         self._resp = 2
         self._fault: BaseException | None = None
 
-    # ------------------------------------------------------------ what Lua calls
+    # ------------------------------------------------------------ called by Lua
     def _host_call(self, *words: Any) -> Any:
-        """A command of a script. No exception may leave: it would be an object in the script's reach."""
+        """Run a command for a script. No exception may escape, since the script could then access the Python object."""
         try:
             for word in words:
                 if type(word) is not bytes:
@@ -161,7 +161,7 @@ class Engine:
         except CommandError as error:
             self._answered.append(error)
             return error_text(error), ERROR
-        except BaseException as error:  # noqa: BLE001 -- raised again when Lua is left
+        except BaseException as error:  # noqa: BLE001 -- re-raised after Lua returns
             self._fault = error
             return b"failed", ENDED
 
@@ -172,13 +172,13 @@ class Engine:
             return into(self._again.popleft(), self._resp, self._table)
         try:
             return self._own(words)
-        except (ValueError, IndexError, OverflowError):  # a script can pass these names to redis.call, with anything
+        except (ValueError, IndexError, OverflowError):  # a script can pass these names to redis.call, with any arguments
             return b"ERR Unknown Redis command called from script", ERROR
 
     def _own(self, words: Sequence[bytes]) -> Any:
         if words[0] == b"\0known":
             allowed = self._may(list(words[1:]))
-            return False if allowed is None else None if allowed else 1  # no such command, not refused, refused
+            return False if allowed is None else None if allowed else 1  # unknown command, allowed, denied
         if words[0] == b"\0resp":
             self._resp = int(words[1])
         elif not (self._again or self._again_silently):
@@ -193,11 +193,13 @@ class Engine:
 
     # ------------------------------------------------------------ runs
     def check(self, program: Program) -> None:
-        """Raise CommandError, with Lua's words, when it does not compile."""
+        """Raise CommandError, with Lua's message, if the program does not compile."""
         self._state().function(program)
 
     def examine(self, program: Program) -> list[Declaration]:
-        """Name, flags and description of each function of a library. Raises CommandError."""
+        """Load a library and return the name, flags and description of each function. Raise CommandError if loading
+        fails.
+        """
         self._answered = []
         row = self._finish(program, None, 0, self._enter(self._state(), program, None, 0))
         if isinstance(row, CommandError):
@@ -205,9 +207,9 @@ class Engine:
         return [(name, flags.split(), text) for name, flags, text in zip(row[::3], row[1::3], row[2::3], strict=True)]
 
     def run(self, program: Program, words: list[bytes], count: int) -> Reply:
-        """The script's reply; an error that it raised is one, too. The first ``count`` words are keys.
+        """Run a script and return its reply, or the error that it raised. The first ``count`` arguments are keys.
 
-        Raises CommandError when it does not compile.
+        Raise CommandError if the script does not compile.
         """
         self._runs += 1
         if self._runs % TIDY_RUNS == 0:
@@ -224,7 +226,7 @@ class Engine:
         return self._shared
 
     def _enter(self, state: _State, program: Program, words: list[bytes] | None, count: int) -> Any:
-        """What Lua answers. Without ``words`` a library is examined."""
+        """Call into Lua and return the raw result. If ``args`` is None, only list the functions of the library."""
         made = state.compiled.get(program.code) or state.function(program)
         self._resp = 2
         try:
@@ -248,7 +250,7 @@ class Engine:
                 raise fault
 
     def _repeat(self, state: _State, program: Program, words: list[bytes] | None, count: int) -> Any:
-        """Run it from its beginning in ``state``; its commands answer what they have answered before."""
+        """Restart the script in ``state``, replaying the recorded replies of its commands."""
         self._taken.clear()
         self._again = deque(self._answered)
         shared, self._shared = self._shared, state
@@ -259,7 +261,7 @@ class Engine:
             self._again.clear()
 
     def _named(self, program: Program, words: list[bytes] | None, count: int, result: Any) -> Any:
-        """Let the machine's own ``..`` fail at the same place: it says which variable was no string."""
+        """Rerun a script with Lua's native ``..``, whose error message names the variable that was not a string."""
         state = self._state()
         known = state.compiled[program.code]
         state.compiled[program.code] = state.made(program, program.code)
@@ -274,7 +276,7 @@ class Engine:
     def _finish(self, program: Program, words: list[bytes] | None, count: int, result: Any) -> Reply:
         if result == _BEGIN_AGAIN:
             if self._state().tidy(0) > LIMITS.shared_kib // 2:
-                self._shared = None  # the compiled functions alone take too much
+                self._shared = None  # the compiled functions alone use too much memory
             result = self._repeat(_State(self._host_call, self._take, alone=True), program, words, count)
         elif type(result) is tuple and result[0] == ERROR and NAMELESS in result[1]:
             result = self._named(program, words, count, result)
@@ -293,7 +295,7 @@ class Engine:
 
 
 def _as_text(words: tuple[Any, ...]) -> tuple[bytes, ...]:
-    """Numbers as Redis writes them. Raises CommandError for anything else."""
+    """Convert arguments to bytes, formatting numbers as Redis does. Raise CommandError for other types."""
     return tuple([word if type(word) is bytes else _number(word) for word in words])
 
 

@@ -1,11 +1,11 @@
-"""Scripts as they are written, made fit to run on every replica.
+"""Rewrites scripts for deterministic execution.
 
-Two things are changed between the text and the virtual machine, and neither changes what a script means:
+Two transformations are applied. Neither changes the meaning of a script:
 
-- ``a .. b`` that may run again and again becomes ``a .. __join .. b``, whose metamethod counts how long the strings get.
-  The machine itself would double a string forty times between two looks at the clock of steps.
-- A call in a tail position becomes a plain one, so that errors name the line where the script called, as Redis' do.
-  There the functions of ``redis`` are written in C, which keeps the caller on the stack; here they are not.
+- A concatenation ``a .. b`` that may run repeatedly becomes ``a .. __join .. b``, whose metamethod accounts for the
+  length of the strings. Lua's native operator could double a string forty times between two calls of the step hook.
+- A tail call becomes a plain call, so that errors name the calling line of the script, as in Redis. Redis implements
+  the ``redis`` functions in C, which keeps the caller's frame on the stack; here they are written in Lua.
 """
 
 from __future__ import annotations
@@ -21,16 +21,18 @@ _TOKENS: Final = re.compile(
     re.DOTALL,
 )
 ONCE_MAX: Final = 8
-"""So many strings may be joined without a count where nothing runs twice: each at most doubles what there is."""
+"""The number of unmetered concatenations allowed in a script without loops or functions. Each at most doubles
+a string.
+"""
 BYTECODE: Final = b"\x1b"
 
 
 NAMELESS: Final = b" attempt to concatenate a "
-"""What the counting operator says, where the machine's own could name the variable."""
+"""Part of the error message of the metered operator, which, unlike the native operator, cannot name the variable."""
 
 
 def counted(code: bytes, *, always: bool = False) -> bytes:
-    """The text with ``..`` counted, where that can matter."""
+    """Return the source code with ``..`` replaced by the metered operator, unless the script is trivially bounded."""
     if b".." not in code:
         return code
     joins: list[int] = []
@@ -52,16 +54,16 @@ def counted(code: bytes, *, always: bool = False) -> bytes:
 
 # ------------------------------------------------------------------ bytecode
 _HEADER: Final = b"\x1bLua\x51\x00\x01\x04\x08\x04\x08\x00"
-"""Of Lua 5.1 where an int has four bytes, and a pointer and a number eight: of every platform that has wheels."""
+"""Lua 5.1 with 4-byte ints and 8-byte pointers and numbers: every platform that lupa has wheels for."""
 _CALL: Final = 28
 _TAILCALL: Final = 29
 _OPCODE: Final = 0x3F
 _SIZES: Final = {0: 0, 1: 1, 3: 8}
-"""Bytes of a constant that is nil, a boolean, a number."""
+"""The size in bytes of a nil, boolean and number constant, by type tag."""
 
 
 def without_tail_calls(code: bytes) -> bytes:
-    """The same function, as the compiler dumped it. Raises ValueError for a format that is not known."""
+    """Return the bytecode with tail calls replaced by plain calls. Raise ValueError for an unknown bytecode format."""
     if not code.startswith(_HEADER):
         raise ValueError(f"Lua's bytecode begins with {code[: len(_HEADER)].hex()}, {_HEADER.hex()} is known")
     made = bytearray(code)
@@ -80,8 +82,8 @@ def _count(code: bytearray, at: int) -> tuple[int, int]:
 
 
 def _function(code: bytearray, at: int) -> int:
-    """Change the function that stands at ``at``; where the next one does."""
-    at = _string(code, at) + 12  # where it was defined, and what it takes
+    """Patch the function prototype at offset ``at`` and return the offset after it."""
+    at = _string(code, at) + 12  # skip the line range and the parameter counts
     count, at = _count(code, at)
     for place in range(at, at + 4 * count, 4):
         if code[place] & _OPCODE == _TAILCALL:

@@ -1,7 +1,7 @@
-"""Values on their way into a script and out of it.
+"""Converts between replies and Lua values for cluster versions 2 and 3, following Redis' rules.
 
-Into it: what a command answered, as Redis gives it to Lua. Simple values go as they are. Others say by a second value what
-they are, and short rows go as many values, from which Lua makes a table faster than anybody else.
+A simple reply is passed to Lua unchanged; other replies come with a type tag as a second value. A short array is passed
+as multiple values, because Lua builds the table faster than lupa does.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import BigNumber, ByProtocol, NilArray, Pairs, Reply, SetReply, Verbatim
 
 OK, ERROR, ROW, ENDED, EMPTY, MARKED = range(1, 7)
-"""The same numbers stand in lua/core.lua."""
+"""Type tags of values. lua/core.lua uses the same numbers."""
 LONG_BYTES: Final = 64 * 1024
-"""After a string of this length the script's memory is looked at."""
+"""A reply of at least this length triggers a check of the script's memory."""
 ROW_MAX: Final = 100
 
 _SIMPLE: Final = frozenset({bytes, int})
 Table = Callable[[Any], Any]
-"""Makes a table of a list or a dict."""
+"""Converts a list or a dict to a Lua table."""
 
 
 def into(reply: Reply, resp: int, table: Table) -> Any:
-    """What the script's `redis.call` returns for ``reply`` while it speaks RESP ``resp``."""
+    """Convert ``reply`` to the result of ``redis.call``, for a script that uses RESP version ``resp``."""
     kind = type(reply)
     if kind is bytes:
         return reply if len(reply) < LONG_BYTES else (reply, MARKED)
@@ -46,7 +46,7 @@ def into(reply: Reply, resp: int, table: Table) -> Any:
 
 
 def error_text(error: CommandError) -> bytes:
-    """The error in one line."""
+    """Return the error's code and message as one line."""
     return str(error).encode("utf-8", "surrogateescape")
 
 
@@ -88,20 +88,20 @@ def _row(items: Any, resp: int, table: Table) -> Any:
     return table([_nested(one, resp, table) for one in items])
 
 
-# ------------------------------------------------------------------ out of it
+# ------------------------------------------------------------------ out of Lua
 _ARRAY, _STATUS, _FAILURE, _DOUBLE, _MAP, _SET, _BOOLEAN, _BIG, _VERBATIM = range(1, 10)
 _INT64: Final = 1 << 63
 
 
 def whole(value: float) -> int:
-    """A number of Lua as the integer that Redis makes of it."""
+    """Convert a Lua number to an integer reply, as Redis does."""
     if -_INT64 <= value < _INT64:
         return int(value)
     return -_INT64
 
 
 def out_of(row: Iterator[Any]) -> Reply:
-    """The next reply of a row of values in which tables are flattened."""
+    """Decode the next reply from a sequence of values in which tables are flattened."""
     value = next(row)
     if value is not True:
         if value is False or value is None:
@@ -141,6 +141,6 @@ def _key(reply: Reply) -> Reply:
 
 
 def failure(text: bytes) -> CommandError:
-    """The error that a script answers, whose first word is its code."""
+    """Parse a script's error line into a CommandError. The first word is the error code."""
     code, _, message = text.decode("utf-8", "surrogateescape").partition(" ")
     return CommandError(message, code=code)
