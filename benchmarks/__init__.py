@@ -1,1 +1,1 @@
-"""raftkv beside the stores it is compared with, on one machine in one run: ``python -m benchmarks.compare``."""
+"""Benchmarks of raftkv against other stores, on one machine in one run: ``python -m benchmarks.compare``."""

@@ -1,7 +1,8 @@
-"""What observing keys costs a node: ``python -m benchmarks.analytics``, a little over a minute.
+"""Measures the CPU cost of key analytics: ``python -m benchmarks.analytics`` (a little over a minute).
 
-Two runs of the same load differ by more than the cost. So the node itself clocks the processor time of the functions that
-pick, parse and count samples: all of analytics but one comparison and one subtraction for each batch of commands.
+The cost is smaller than the variation between two runs of the same load. So the node itself measures the CPU time of
+the functions that pick, parse and count samples. That covers all of analytics except one comparison and one subtraction
+per batch of commands.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ from raftkv.server.analytics import Sampler
 from raftkv.server.clients import Accounting
 
 CASES: Final = (("get", 1, 1), ("get", 50, 1), ("get", 50, 100), ("set", 50, 1), ("set", 50, 16))
-"""Test of redis-benchmark, clients, pipeline."""
+"""(redis-benchmark test, clients, pipeline depth)."""
 WARM_S: Final = 3.0
-"""The credit for exact counts is spent by then."""
+"""Long enough to use up the sampler's initial budget for exact counts."""
 MEASURED_S: Final = 10.0
-"""One whole window, whose end costs something, too."""
+"""One full analytics window, including the cost of closing it."""
 
 
 def instrument() -> None:
-    """In the node, before it starts."""
+    """Add CPU timers to the analytics functions. Runs inside the node before it starts."""
     spent = 0
 
     def clocked(function: Callable[..., None]) -> Callable[..., None]:
@@ -48,7 +49,7 @@ def instrument() -> None:
 
 
 def _measure(node: Connection) -> tuple[float, float, float]:
-    """The share of counting in the processor time; that time in microseconds a command, and in cores."""
+    """Return the analytics share of CPU time, and the total CPU time in microseconds per command and in cores."""
     readings = []
     for seconds in (WARM_S, MEASURED_S):
         time.sleep(seconds)
@@ -61,7 +62,7 @@ def _measure(node: Connection) -> tuple[float, float, float]:
 
 def main() -> None:
     """Print a table."""
-    print("| load | µs a command | cores used | of that, analytics |\n|---|---|---|---|")
+    print("| load | µs per command | cores used | of that, analytics |\n|---|---|---|---|")
     with tempfile.TemporaryDirectory() as folder:
         cluster = Cluster(free_layout(1, Path(folder)), fsync="no")
         try:

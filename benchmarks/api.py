@@ -1,6 +1,6 @@
-"""``python -m benchmarks.api``: the processor time of a request over HTTP, beside that of etcd's JSON gateway.
+"""``python -m benchmarks.api``: CPU time per HTTP request, compared with etcd's JSON gateway.
 
-The clients are Python threads and slower than either, so no rate is given.
+The clients are Python threads and slower than either server, so no throughput is reported.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ VALUE: Final = "x" * 64
 
 
 class Serving(RaftKV):
-    """With the API on ports that were asked for: where one is taken it does not start, and no stranger is loaded."""
+    """raftkv with the HTTP API on explicit ports. If one is taken, startup fails, so no other server gets the load."""
 
     (api_port,) = free_ports(1)
     options = ("--api-port", str(api_port))
 
 
 def measure(system: RaftKV | Etcd, port: int, path: str, body: object = None, *, once: bool = False) -> None:
-    """Ask the leader, which listens at ``port``, and print one row."""
+    """Send requests to the leader at ``port`` and print one row."""
     method, data = ("GET", None) if body is None else ("POST", json.dumps(body).encode())
 
     def work(_client: int) -> None:
@@ -55,7 +55,7 @@ def measure(system: RaftKV | Etcd, port: int, path: str, body: object = None, *,
 
 
 def main() -> None:
-    """Three nodes of each, in turn."""
+    """Measure a three-node cluster of each system in turn."""
     with tempfile.TemporaryDirectory() as folder, Serving(Path(folder)) as ours:
         port = ours.api_port + ours.leader()
         measure(ours, port, "/kv/key", {"value": VALUE})

@@ -30,7 +30,7 @@ SYSTEM_NAMES: Final = tuple(rounds.SYSTEMS)
 
 # --------------------------------------------------------------------- memory
 def memory(run: Run) -> None:
-    """Resident memory of each process after every key was written once."""
+    """Measure each process's resident memory after every key has been written once."""
     for kind in (RaftKV, RedisAlone, Eventual):
         run.attempt(f"memory of {kind.name}", lambda kind=kind: _memory(run, kind))  # type: ignore[misc]  # bound now
 
@@ -49,7 +49,7 @@ def _memory(run: Run, kind: type[LoadedSystem]) -> None:
 
 # ------------------------------------------------------------------- failover
 def failovers(run: Run) -> None:
-    """Kill the leader under load, again and again; then tell raftkv's to stop."""
+    """Measure downtime after repeated leader kills under load, and for raftkv also after graceful leader stops."""
     run.attempt("failover of raftkv", lambda: _failover_raftkv(run))
     run.attempt("failover of etcd", lambda: _failover_etcd(run))
 
@@ -62,7 +62,7 @@ def _failover_raftkv(run: Run) -> None:
 
 
 def _failover_etcd(run: Run) -> None:
-    """With etcd's default timeouts."""
+    """Measure etcd's failover with its default timeouts."""
     with Etcd(run.directory) as system:
         run.figures(
             "etcd/failover s", failover.measure(system, system.start_nodes, run.extent.kills, run.console.print)
@@ -71,7 +71,7 @@ def _failover_etcd(run: Run) -> None:
 
 # ---------------------------------------------------------------- persistence
 def disk(run: Run) -> None:
-    """Group commit, recovery, snapshots, compression; each part once."""
+    """Measure group commit, recovery, snapshots and compression, once each."""
     keys, directory = run.extent.memory_keys, run.directory
 
     def remember(figure: str, value: float) -> None:
@@ -85,7 +85,7 @@ def disk(run: Run) -> None:
 
 # ------------------------------------------------------------------- eventual
 def all_write(run: Run) -> None:
-    """Three members of an eventual database: all take writes, then one has to get everything."""
+    """Measure three members of an eventual database: concurrent writes on all, then a full sync to one."""
 
     def remember(figure: str, values: list[float]) -> None:
         run.figures_of_keys(f"raftkv-eventual/{figure}", values)
@@ -108,7 +108,7 @@ PARTS: Final = (*rounds.CASES, *SINGLE)
 
 
 def everything(run: Run, parts: list[str], systems: list[str]) -> None:
-    """The rounds, then the other parts."""
+    """Run the rounds, then the parts that are measured once."""
     rounds.measure(run, [part for part in parts if part in rounds.CASES], systems)
     for part, measure in SINGLE.items():
         if part in parts:
@@ -129,14 +129,14 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.compare", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="one short round, fewer keys, fewer kills")
     parser.add_argument(
-        "--only", type=_some_of(PARTS), default=list(PARTS), metavar="PARTS", help=f"some of {','.join(PARTS)}"
+        "--only", type=_some_of(PARTS), default=list(PARTS), metavar="PARTS", help=f"a subset of {','.join(PARTS)}"
     )
     parser.add_argument(
         "--systems", type=_some_of(SYSTEM_NAMES), default=list(SYSTEM_NAMES), metavar="SYSTEMS",
-        help=f"in the rounds only some of {','.join(SYSTEM_NAMES)}",
+        help=f"run the rounds with a subset of {','.join(SYSTEM_NAMES)}",
     )  # fmt: skip
     parser.add_argument("--rounds", type=int, help=f"default {FULL.rounds}")
-    parser.add_argument("--seconds", type=float, help=f"of each case, default {FULL.seconds:g}")
+    parser.add_argument("--seconds", type=float, help=f"duration of each case, default {FULL.seconds:g}")
     parser.add_argument("--directory", type=Path, default=tools.BUILD, help="where all systems keep their data")
     parser.add_argument("--check", action="store_true", help="exit code 1 when a goal is not reached")
     return parser.parse_args()
@@ -147,7 +147,7 @@ def _interrupt(_number: int, _frame: FrameType | None) -> None:
 
 
 def main() -> int:
-    """Run it all; 0 unless it was interrupted, or a goal was missed and ``--check`` asked."""
+    """Run the comparison. Return 0 unless it was interrupted, or ``--check`` was given and a goal was missed."""
     arguments = _arguments()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, _interrupt)

@@ -1,7 +1,8 @@
-"""``python -m benchmarks.costs``: what switching a feature on costs raftkv, and what it costs Redis.
+"""``python -m benchmarks.costs``: the CPU overhead of enabling a feature, in raftkv and in Redis.
 
-Each system runs twice at once, with the feature and without, and redis-benchmark loads the two in turn. The cost is the
-leader's processor time for a command, on divided by off: rates would mostly show the generator, which has TLS to do, too.
+Two instances of each system run at once, with and without the feature, and redis-benchmark loads them alternately. The
+overhead is the ratio of the leader's CPU time per command, on to off. Throughput would mostly measure the load
+generator, which also pays for TLS.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from raftkv.tls.authority import for_this_machine
 
 KEYS: Final = 100_000
 TESTS: Final = ("GET", "SET")
-"""Reads come first, while both sides hold all keys: a miss is cheaper than a hit."""
+"""Reads come first, while both instances hold all keys, because a miss is cheaper than a hit."""
 PIPELINES: Final = (1, 16)
 CASES: Final = tuple(f"{test} {CLIENTS}x{pipeline}" for test in TESTS for pipeline in PIPELINES)
 LIMITS_TRIED: Final = 8
@@ -40,7 +41,7 @@ SYSTEMS: Final = (RaftKV.name, RedisAlone.name)
 
 
 class RaftKVWithTls(RaftKV):
-    """Between the members, too. Clients may come without, as those do that ask who leads."""
+    """raftkv with TLS between members. It is optional for clients, because the leader probes do not use it."""
 
     options = ("--tls",)
     variables = (("RAFTKV_TLS_CLIENTS", "optional"),)
@@ -69,7 +70,7 @@ def _eviction(system: LoadedSystem) -> list[str]:
 
 
 def _fill_memory(system: LoadedSystem) -> None:
-    """Find the limit under which half of the keys stay, so that every other SET evicts one in either system."""
+    """Find the memory limit that holds half of the keys, so that every second SET evicts a key in either system."""
     used = figure(system, "memory", "used_memory")
     limit = used // 2
     for _ in range(LIMITS_TRIED):
@@ -79,16 +80,16 @@ def _fill_memory(system: LoadedSystem) -> None:
         if abs(missing) < KEYS // 100:
             return
         limit += missing * used // KEYS
-    raise BenchError("no limit was found under which half of the keys stay")
+    raise BenchError("found no memory limit that holds half of the keys")
 
 
 @dataclass(frozen=True, slots=True)
 class Feature:
-    """Something that can be switched on."""
+    """An optional feature whose overhead is measured."""
 
     name: str
     switch_on: Callable[[LoadedSystem], list[str]]
-    """In a system that holds its keys. Gives the words with which redis-benchmark uses it."""
+    """Enables the feature on a loaded system, and returns the redis-benchmark arguments that use it."""
     raftkv: type[RaftKV] = RaftKV
     before_writes: Callable[[LoadedSystem], None] = lambda _: None
 
@@ -101,13 +102,13 @@ FEATURES: Final = (
 
 
 def note(results: Results, name: str, off_us: float, on_us: float) -> None:
-    """One round of ``system/feature case``. The goals compare the medians of the factors."""
+    """Record one round of ``system/feature case``. The goals compare the medians of the ratios."""
     for what, value in (("off us", off_us), ("on us", on_us), ("on : off", on_us / off_us)):
         results.figures.setdefault(f"{name}, {what}", []).append(value)
 
 
 def _round(run: Run, feature: Feature, *kinds: type[LoadedSystem]) -> None:
-    """``kinds``: without the feature, and with it. Each round has new processes, since no two are equally fast."""
+    """Run one round on ``kinds`` (feature off, feature on), with new processes because their speeds vary."""
     with ExitStack() as stack:
         off, on = (stack.enter_context(kind(run.directory / str(place))) for place, kind in enumerate(kinds))
         for system in (off, on):
@@ -126,7 +127,7 @@ def _round(run: Run, feature: Feature, *kinds: type[LoadedSystem]) -> None:
 
 
 def measure(run: Run, features: tuple[Feature, ...] = FEATURES) -> None:
-    """All rounds."""
+    """Run all rounds."""
     for feature in features * run.extent.rounds:
         for kinds in ((RaftKV, feature.raftkv), (RedisAlone, RedisAlone)):
             what = f"{feature.name} in {kinds[0].name}"
@@ -135,10 +136,10 @@ def measure(run: Run, features: tuple[Feature, ...] = FEATURES) -> None:
 
 
 def table(results: Results) -> Table:
-    """A row for each feature and case that was measured in both systems."""
+    """Build a table with a row for each feature and case that was measured in both systems."""
     made = Table(
-        "switched on", "case", "raftkv", "factor (range)", "Redis", "factor (range)", "no more",
-        title="Processor time of the leader for a command, microseconds",
+        "feature", "case", "raftkv", "factor (range)", "Redis", "factor (range)", "within Redis'",
+        title="Leader CPU time per command, microseconds",
     )  # fmt: skip
     medians = results.medians()
     for feature, case in product(FEATURES, CASES):
@@ -154,7 +155,7 @@ def table(results: Results) -> Table:
 
 
 def main() -> int:
-    """1 when something could not be measured."""
+    """Return 1 if any measurement failed."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.costs", description=__doc__)
     parser.add_argument("--only", choices=[one.name for one in FEATURES], help="one feature")
     parser.add_argument("--rounds", type=int, default=FULL.rounds)

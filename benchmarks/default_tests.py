@@ -1,4 +1,6 @@
-"""redis-benchmark's default tests, one by one: what people send first to a server that speaks Redis' protocol."""
+"""Runs redis-benchmark's default tests one by one. They are the first load that people try on a Redis-compatible
+server.
+"""
 
 from __future__ import annotations
 
@@ -10,24 +12,24 @@ from benchmarks import tools
 CLIENTS: Final = 50
 PIPELINE: Final = 16
 PREFIX: Final = "redis-benchmark "
-"""Of their names among all cases."""
+"""The prefix of these tests' case names."""
 REQUESTS: Final = 200_000
 PREPARING_REQUESTS: Final = 100_000
 KEYS: Final = 100_000
 MEMBERS: Final = 1_000_000
-"""Different members of the set, hash and sorted set: so many that most pops find one."""
+"""Distinct members of the set, hash and sorted set: enough that most pops find one."""
 
 
 class Test(NamedTuple):
-    """One test, as redis-benchmark is told to run it."""
+    """One test and its redis-benchmark arguments."""
 
     name: str
     words: tuple[str, ...]
     requests: int = REQUESTS
     random: int = KEYS
-    """Different values of what redis-benchmark makes random."""
+    """The range of redis-benchmark's random values (``-r``)."""
     before: tuple[str, ...] = ()
-    """What redis-benchmark does first, unmeasured."""
+    """The arguments of an unmeasured setup run."""
 
 
 def _tests() -> Iterator[Test]:
@@ -35,7 +37,7 @@ def _tests() -> Iterator[Test]:
         yield Test(name, ("-t", name.lower()))
     for name in ("SADD", "HSET", "SPOP", "ZADD", "ZPOPMIN"):
         yield Test(name, ("-t", name.lower()), random=MEMBERS)
-    # As commands: with -t each of them would push its list within the measured time.
+    # Run as explicit commands: with -t, each test would fill its list during the measured time.
     for count in (100, 300, 500, 600):
         words = ("lrange", "mylist", "0", str(count - 1))
         yield Test(
@@ -45,11 +47,11 @@ def _tests() -> Iterator[Test]:
 
 
 TESTS: Final = tuple(_tests())
-"""In redis-benchmark's own order, because pops need what pushes left."""
+"""The tests in redis-benchmark's own order, because the pops consume what the pushes leave."""
 
 
 def prepare(port: int, test: Test) -> None:
-    """What the test needs besides what those before it left."""
+    """Run the test's setup step, if it has one."""
     if test.before:
         tools.redis_benchmark(
             port, test.before, clients=CLIENTS, pipeline=PIPELINE, requests=PREPARING_REQUESTS, random=KEYS
@@ -57,7 +59,7 @@ def prepare(port: int, test: Test) -> None:
 
 
 def run(port: int, test: Test, share: float) -> tools.Sample:
-    """``share`` of the test's requests. Error replies are in the sample: redis-benchmark ends at the first."""
+    """Run the fraction ``share`` of the test's requests. An error reply stops the run and is reported in the sample."""
     return tools.redis_benchmark(
         port, test.words, clients=CLIENTS, pipeline=PIPELINE, requests=int(test.requests * share), random=test.random
     )

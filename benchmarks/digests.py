@@ -30,12 +30,12 @@ def metric(client: Any, name: str) -> float:
 
 
 def processor_s(client: Any) -> float:
-    """Processor time of the node's own process."""
+    """Return the CPU time of the node's own process."""
     return metric(client, "process_cpu_seconds_total")
 
 
 def children_s(client: Any) -> float:
-    """Processor time of the node's children that have ended."""
+    """Return the CPU time of the node's exited child processes."""
     fields = Path(f"/proc/{client.info('server')['process_id']}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
 

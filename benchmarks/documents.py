@@ -1,4 +1,4 @@
-"""Processor time of JSON commands in the state machine, without network and disk: ``python -m benchmarks.documents``."""
+"""CPU time of JSON commands in the state machine, without network and disk: ``python -m benchmarks.documents``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftkv.store.keyspace import Keyspace
 USERS: Final = 100_000
 ROUND_S: Final = 0.1
 SIZES: Final = {"200 B": 3, "100 KB": 1650, "1 MB": 16_000}
-"""Records in a document."""
+"""The number of records in a document of each size."""
 CHANGES: Final = (
     "JSON.GET k $.items[2].name", "JSON.SET k $.items[2].price 9.5", "JSON.NUMINCRBY k $.items[2].id 1",
     'JSON.MERGE k $.items[2] {"price":1}', "JSON.GET k $.items[?(@.price<0)]", "JSON.GET k",
@@ -26,7 +26,7 @@ QUERIES: Final = (
 
 
 def microseconds(call: Callable[[], object]) -> str:
-    """The best of three rounds."""
+    """Return the formatted CPU time per call, the best of three rounds."""
     rounds = []
     for _ in range(3):
         count, began = 0, time.process_time()
@@ -39,7 +39,7 @@ def microseconds(call: Callable[[], object]) -> str:
 
 
 def prepared(context: Context, line: str) -> Callable[[], object]:
-    """Runs a command whose words have no spaces."""
+    """Return a function that runs the command. Its arguments must not contain spaces."""
     argv = line.encode().split()
     return partial(lookup(argv).function, context, argv)
 

@@ -178,7 +178,7 @@ def main() -> None:
     parser.add_argument("--every", type=float, default=2.0, help="simulated seconds between rounds of writes")
     parser.add_argument("--members", type=int, default=1_000_000, help="size of the set")
     parser.add_argument("--restarts", action="store_true", help="restart a member every ten simulated minutes")
-    parser.add_argument("--rate", type=int, default=10_000, help="writes a second, for expiry")
+    parser.add_argument("--rate", type=int, default=10_000, help="writes per second, for expiry")
     parser.add_argument("--seconds", type=float, default=60.0, help="duration of expiry")
     options = parser.parse_args()
     if options.what == "sync":

@@ -1,6 +1,6 @@
-"""Eviction beside Redis': ``python -m benchmarks.eviction hits | cost | resident [--eventual]``.
+"""Compares eviction with that of Redis: ``python -m benchmarks.eviction hits | cost | resident [--eventual]``.
 
-docs/memory.md has the method.
+docs/memory.md describes the method.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ KEYS: Final = 200_000
 SKEW: Final = 0.9
 REQUESTS: Final = 240_000
 REQUESTS_PER_S: Final = 12_000
-"""At most. Redis knows the time of a use to the second, so a key must stay for several."""
+"""The maximum rate. Redis' LRU clock has a resolution of one second, so keys must survive for several seconds."""
 SCAN_EVERY: Final = 60_000
 SCAN_KEYS: Final = 20_000
 AT_ONCE: Final = 200
@@ -55,14 +55,14 @@ def _begin(client: Any, limit: int, policy: str) -> None:
 
 # ------------------------------------------------------------------ hit rates
 def trace(*, scans: bool) -> list[bytes]:
-    """Keys by Zipf's law; with ``scans``, now and then a long row of keys that never come again."""
+    """Return a Zipf-distributed key trace. With ``scans``, add periodic long runs of keys that never repeat."""
     weights = list(accumulate(rank**-SKEW for rank in range(1, KEYS + 1)))
     drawn = Random(1).choices(range(KEYS), cum_weights=weights, k=REQUESTS)  # noqa: S311 -- the same trace each time
     return [b"key:%08d" % (KEYS + at if scans and at % SCAN_EVERY < SCAN_KEYS else one) for at, one in enumerate(drawn)]
 
 
 def ask(client: Any, keys: Sequence[bytes]) -> int:
-    """As a cache is used: read, and write what was missing. How many were there."""
+    """Read the keys and write the missing ones, as a cache user would. Return the number of hits."""
     missing = [key for key, value in zip(keys, client.mget(keys), strict=True) if value is None]
     if missing:
         client.mset(dict.fromkeys(missing, VALUE))
@@ -70,7 +70,10 @@ def ask(client: Any, keys: Sequence[bytes]) -> int:
 
 
 def replay(keys: Sequence[bytes], nodes: Sequence[Any], peer: Any) -> list[float]:
-    """Both in step, our nodes in turn. The first half warms up, and our limit is made to hold as many keys as Redis does."""
+    """Replay the trace against raftkv (rotating over its nodes) and Redis in lockstep, and return both hit rates.
+
+    The first half is a warm-up, during which raftkv's limit is tuned to hold as many keys as Redis does.
+    """
     ours = theirs = 0
     for turn, at in enumerate(range(0, len(keys), AT_ONCE)):
         until = time.monotonic() + AT_ONCE / REQUESTS_PER_S
@@ -97,19 +100,19 @@ def hits(ours: RaftKV, theirs: RedisAlone) -> None:
             print(f"| {name} | {policy} | {rates} | {nodes[0].dbsize():,} and {peer.dbsize():,} |", flush=True)
 
 
-# ------------------------------------------------------------------ processor time and resident size
+# ------------------------------------------------------------------ CPU time and resident size
 def _load(port: int, requests: int, keys: int, *words: str) -> list[str]:
     return ["redis-benchmark", "-q", "-p", str(port), "-P", "16", "-n", str(requests), "-r", str(keys), *words]
 
 
 def microseconds(system: RaftKV | RedisAlone, limit: int, keys: int, words: Sequence[str]) -> list[float]:
-    """Of all processes together, for one command: of a twin without a limit, and of ``system`` with it."""
+    """Return the CPU time per command over all processes, for a twin without a limit and for ``system`` with one."""
     with type(system)(system.directory / "twin") as twin:
         _begin(_connect(system.port), limit, "allkeys-lru")
         for one in (twin, system):
             subprocess.run(_load(one.port, 200_000, keys, "-t", "set", "-d", "64"), check=True, capture_output=True)
         if (_connect(system.port).dbsize() < 0.9 * _connect(twin.port).dbsize()) != (limit < ROOMY_BYTES):
-            raise BenchError(f"{system.name} does not evict as this load is meant to make it")
+            raise BenchError(f"{system.name} does not evict as expected under this load")
         words = ["-P", "16", "-r", str(keys), *words]
         with loading(twin, words) as without, loading(system, words) as limited:
             rounds = [in_turns((without, limited), ROUND_S) for _ in range(ROUNDS)]
@@ -117,7 +120,7 @@ def microseconds(system: RaftKV | RedisAlone, limit: int, keys: int, words: Sequ
 
 
 def cost(ours: RaftKV, theirs: RedisAlone) -> None:
-    """Print the processor time of a command, without a limit and with one."""
+    """Print the CPU time per command, without and with a memory limit."""
     print("| load | raftkv, three nodes | Redis |\n|---|---|---|")
     for name, limit, keys, words in (
         ("GET", ROOMY_BYTES, 100_000, ("-t", "get")),
@@ -133,7 +136,7 @@ def cost(ours: RaftKV, theirs: RedisAlone) -> None:
 
 
 def resident(ours: RaftKV, _theirs: RedisAlone) -> None:
-    """Print how large nodes become that are given several times what they may keep."""
+    """Print the resident size of nodes that are sent several times their memory limit."""
     print("| written under 128 MiB | highest `used_memory` | highest resident size of a node |\n|---|---|---|")
     client = _connect(ours.port)
     _begin(client, 128 * MIB, "allkeys-lru")
@@ -152,7 +155,7 @@ def resident(ours: RaftKV, _theirs: RedisAlone) -> None:
 
 
 def main() -> None:
-    """Start both systems, and measure one of the three."""
+    """Start both systems and run one of the three measurements."""
     parts = {one.__name__: one for one in (hits, cost, resident)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", choices=parts)

@@ -43,7 +43,7 @@ class WithEventual(RaftKV):
 
 
 def pipelines(keys: int) -> Iterator[list[bytes]]:
-    """The names of all keys, a pipeline at a time."""
+    """Yield the names of all keys, one pipeline at a time."""
     for first in range(0, keys, PIPELINE):
         yield [b"key:%d" % number for number in range(first, min(first + PIPELINE, keys))]
 
@@ -64,7 +64,7 @@ def measure_apply(keys: int, *, notifications: bool) -> None:
 
 
 def fill(client: Any, keys: int, load_s: float) -> float:
-    """Write the keys; their deadline in seconds since the epoch."""
+    """Write the keys, and return their common deadline in seconds since the epoch."""
     deadline = time.time() + load_s + 2 * QUIET_S
     for names in pipelines(keys):
         pipeline, life_ms = client.pipeline(transaction=False), max(int(1000 * (deadline - time.time())), 1)
@@ -77,7 +77,7 @@ def fill(client: Any, keys: int, load_s: float) -> float:
 
 
 def probe(stop: threading.Event, ask: Callable[[], object], waits: list[tuple[float, float]]) -> None:
-    """Note when each answer came, and how long it took."""
+    """Send requests until stopped, recording the time and latency of each reply."""
     while not stop.wait(PAUSE_S):
         began = time.perf_counter()
         ask()
@@ -106,7 +106,7 @@ def measure_cluster(client: Any, deadline: float) -> None:
 
 
 def main() -> None:
-    """Measure one of the two."""
+    """Run one of the two measurements."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", choices=("apply", "cluster"))
     parser.add_argument("--keys", type=int, default=1_000_000)

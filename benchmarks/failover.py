@@ -1,9 +1,9 @@
-"""How long after the leader's death a write is acknowledged again.
+"""Measures the time from the leader's death until a write is acknowledged again.
 
-Writers keep writing through every node, each over one connection at a time. The leader's process is killed with
-SIGKILL; when it is gone the clock starts, and it stops at the first acknowledgement of a write that was sent after
-that. A request that hangs is given up after a quarter of a second. The same code drives raftkv and etcd, each through
-one plain request a write (RESP; etcd's JSON gateway).
+Writers keep writing through every node, each over one connection at a time. The leader is killed with SIGKILL. The
+clock starts when its process has exited, and stops at the first acknowledgement of a write sent after that. A hanging
+request is abandoned after a quarter of a second. The same code drives raftkv (RESP) and etcd (its JSON gateway), with
+one plain request per write.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from benchmarks.systems import Crew, wait_until
 
 WRITERS_PER_NODE: Final = 3
 ATTEMPT_TIMEOUT_S: Final = 0.25
-"""A writer gives a request up after that and tries again on a new connection."""
+"""After this long, a writer abandons its request and retries on a new connection."""
 RETRY_DELAY_S: Final = 0.01
 WARM_ACKS: Final = 200
 """Acknowledged writes before the kill, so that the leader dies under load."""
@@ -37,16 +37,16 @@ class Cluster(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """An acknowledged write; moments of time.perf_counter()."""
+    """An acknowledged write. Times are from time.perf_counter()."""
 
     place: int
-    """Of the node that was asked."""
+    """The index of the node that received the write."""
     sent: float
     acked: float
 
 
 class Writers(Crew):
-    """Threads that write until the context ends, and remember when."""
+    """Threads that write until the context exits, and record each acknowledgement."""
 
     def __init__(self, system: Cluster) -> None:
         super().__init__()
@@ -60,7 +60,7 @@ class Writers(Crew):
         self.acks: list[Ack] = []
 
     def since(self, moment: float) -> list[Ack]:
-        """Of the writes that were sent after ``moment``, in the order of their acknowledgements."""
+        """Return the acknowledgements of the writes sent after ``moment``, in order of arrival."""
         found = []
         with self._lock:
             for ack in reversed(self.acks):
@@ -71,7 +71,7 @@ class Writers(Crew):
         return found[::-1]
 
     def first_ack_after(self, moment: float, place: int | None = None) -> float | None:
-        """When the first write that was sent after ``moment`` was acknowledged: by any node, or by that at ``place``."""
+        """Return when the first write sent after ``moment`` was acknowledged, by any node or by the given one."""
         return next((ack.acked for ack in self.since(moment) if place in {None, ack.place}), None)
 
     def _run(self, place: int, number: int) -> None:
@@ -91,7 +91,7 @@ class Writers(Crew):
 
 
 def measure(system: Cluster, heal: Callable[[], None], times: int, note: Callable[[str], None]) -> list[float]:
-    """Seconds without an acknowledgement, for each of ``times`` kills of the leader; ``heal`` brings it back."""
+    """Kill the leader ``times`` times and return each downtime in seconds. ``heal`` restarts the killed node."""
     found = []
     for number in range(1, times + 1):
         heal()
@@ -101,7 +101,7 @@ def measure(system: Cluster, heal: Callable[[], None], times: int, note: Callabl
 
 
 def kill_leader(system: Cluster) -> float:
-    """Seconds without an acknowledgement after it."""
+    """Kill the leader and return the seconds until the next acknowledgement."""
     leader = system.leader()
     with Writers(system) as writers:
         wait_until(lambda: len(writers.acks) >= WARM_ACKS, "writes are acknowledged")

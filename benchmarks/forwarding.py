@@ -27,7 +27,7 @@ NO_SNAPSHOTS: Final = {"snapshot_entries": 100_000_000, "snapshot_log_bytes": "6
 
 
 def start(stack: ExitStack, source: Path) -> Cluster:
-    """A cluster that runs the code in ``source``."""
+    """Start a cluster that runs the code in ``source``."""
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-forwarding-")))
     cluster = stack.enter_context(closing(Cluster(free_layout(3, directory), 0, **NO_SNAPSHOTS)))
     cluster.variables = {place: search_path(source) for place in range(3)}
@@ -37,13 +37,13 @@ def start(stack: ExitStack, source: Path) -> Cluster:
 
 
 def cpu_seconds(cluster: Cluster) -> float:
-    """Of all threads of all nodes so far. The scheduler's count is exact, unlike the ticks in ``stat``."""
+    """Return the total CPU time of all nodes' threads. The scheduler's count is exact, unlike the ticks in ``stat``."""
     files = [file for pid in cluster.pids for file in Path(f"/proc/{pid}/task").glob("*/schedstat")]
     return sum(int(file.read_text(encoding="ascii").split()[0]) for file in files) / 1e9
 
 
 def turn(cluster: Cluster, port: int, clients: int, pipeline: int, seconds: float) -> tuple[float, float]:
-    """Microseconds of CPU for each SET, and the median latency in microseconds."""
+    """Run one turn. Return the CPU time per SET and the median latency, both in microseconds."""
     before = cpu_seconds(cluster)
     sample = tools.resp(port, "set", clients=clients, pipeline=pipeline, seconds=seconds, keys=KEYS)
     if sample.errors:
@@ -52,7 +52,7 @@ def turn(cluster: Cluster, port: int, clients: int, pipeline: int, seconds: floa
 
 
 def row(name: str, pairs: list[tuple[float, float]]) -> str:
-    """Medians of this tree and of the other, and the median and quartiles of the turns' ratios."""
+    """Format a row: the medians of both trees, and the median and quartiles of the per-turn ratios."""
     low, middle, high = statistics.quantiles([this / other for this, other in pairs])
     this, other = (statistics.median(side) for side in zip(*pairs, strict=True))
     return f"| {name} | {this:.1f} | {other:.1f} | {middle:.3f} | {low:.3f} to {high:.3f} |"
@@ -62,8 +62,8 @@ def main() -> int:
     """Print a Markdown table."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--other", type=Path, required=True, help="another checkout, with its C extension built")
-    parser.add_argument("--turns", type=int, default=20, help="for each case and cluster")
-    parser.add_argument("--seconds", type=float, default=0.5, help="of each turn")
+    parser.add_argument("--turns", type=int, default=20, help="turns per case and cluster")
+    parser.add_argument("--seconds", type=float, default=0.5, help="duration of each turn")
     parser.add_argument("--leader", action="store_true", help="load the leader instead of a follower")
     options = parser.parse_args()
     if not (options.other / "raftkv" / "__init__.py").exists() or options.turns < 2:

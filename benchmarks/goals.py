@@ -1,4 +1,4 @@
-"""What raftkv has to reach, as ratios between measurements of one run."""
+"""raftkv's performance goals, as ratios between measurements from the same run."""
 
 from __future__ import annotations
 
@@ -9,30 +9,31 @@ from typing import Final, TypeAlias
 from benchmarks.default_tests import PREFIX, TESTS
 
 Medians: TypeAlias = Mapping[str, float]
-"""``system/case`` to the median of the rounds, in operations per second; ``system/case, p50 ms``; ``system/figure`` in
-its own unit. What was not measured is absent."""
+"""Medians over the rounds, by name: ``system/case`` in operations per second, ``system/case, p50 ms``, and
+``system/figure`` in its own unit. Anything that was not measured is absent.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """``subject`` divided by ``other`` shall be at least (or at most) ``wanted``."""
+    """Requires ``subject`` divided by ``other`` to be at least (or at most) ``wanted``."""
 
     title: str
     subject: str
     other: tuple[str, ...]
-    """Several: the best of them. None: the subject itself is compared."""
+    """The baselines, of which the highest is used. If empty, the subject itself is compared with ``wanted``."""
     wanted: float
     at_most: bool = False
 
     def ratio(self, medians: Medians) -> float | None:
-        """None when something was not measured."""
+        """Return the measured ratio, or None if a measurement is missing."""
         others = [medians[name] for name in self.other if name in medians]
         if self.subject not in medians or len(others) != len(self.other) or 0 in others:
             return None
         return medians[self.subject] / max(others) if others else medians[self.subject]
 
     def reached(self, ratio: float) -> bool:
-        """Whether the ratio is good enough."""
+        """Return whether the ratio meets the goal."""
         within: Callable[[float], bool] = self.wanted.__ge__ if self.at_most else self.wanted.__le__
         return bool(within(ratio))
 
@@ -47,7 +48,7 @@ COST_GOALS: Final = tuple(
     for feature in ("TLS", "ACL", "eviction")
     for case in ("SET 50x1", "SET 50x16", "GET 50x1", "GET 50x16")
 )  # fmt: skip
-"""Switching it on multiplies the processor time of a command by no more than it does in Redis (``benchmarks.costs``)."""
+"""Enabling a feature must not multiply the CPU time per command by more than in Redis (``benchmarks.costs``)."""
 
 GOALS: Final = (
     Goal("SET 50x16 : plain Redis", "raftkv/set 50x16", ("redis/set 50x16",), 0.5),
@@ -130,7 +131,7 @@ DEFAULT_TEST_GOALS: Final = tuple(
     Goal(f"{test.name} : plain Redis", f"raftkv/{PREFIX}{test.name}", (f"redis/{PREFIX}{test.name}",), 0.4)
     for test in TESTS
 )
-"""For each of redis-benchmark's default tests."""
+"""One goal for each of redis-benchmark's default tests."""
 
 OUTAGES: Final = {
     "killed s": "leader killed: until the next acknowledged write",
@@ -139,7 +140,7 @@ OUTAGES: Final = {
     "healed, longest s": "partition healed: longest time without one until all nodes serve",
     "back s": "partition healed: until the node that was cut off serves",
 }
-"""What ``benchmarks.outage`` measures of each system, and what it means."""
+"""The figures that ``benchmarks.outage`` measures for each system, with their descriptions."""
 
 OUTAGE_GOALS: Final = tuple(
     Goal(title, f"raftkv/{figure}", (f"etcd/{figure}",), 1.0, at_most=True) for figure, title in OUTAGES.items()

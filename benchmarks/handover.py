@@ -1,8 +1,8 @@
-"""How long no write is acknowledged when the leader is told to stop, or to hand over, under load.
+"""Measures write downtime when the leader is stopped gracefully or transfers leadership under load.
 
-Writers use raftkv's own client, each with one connection, one write after the other; no write may fail. The gap is the
-longest time between two acknowledgements around the change, once of all writers together and once of the writer that
-waited longest. ``python -m benchmarks.handover`` measures both ways, ten times each.
+Each writer uses raftkv's own client with one connection and writes sequentially. No write may fail. The gap is the
+longest time between two acknowledgements around the change. It is reported for all writers together and for the writer
+that waited longest. ``python -m benchmarks.handover`` measures both methods, ten times each.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ class Gap:
 
     all: float
     worst: float
-    """Of the writer that waited longest."""
+    """The gap of the writer that waited longest."""
 
 
 class Writers(Crew):
-    """Threads that write through clients of their own until the context ends."""
+    """Threads that write, each through its own client, until the context exits."""
 
     def __init__(self, addresses: list[str]) -> None:
         super().__init__()
@@ -56,12 +56,12 @@ class Writers(Crew):
         return sum(map(len, self.acks))
 
     def wait(self, more: int) -> None:
-        """Until so many more were acknowledged."""
+        """Wait until ``more`` further writes have been acknowledged."""
         target = self.count() + more
         wait_until(lambda: self.count() >= target, "writes are acknowledged")
 
     def gap(self, since: float) -> Gap:
-        """The longest one after ``since``."""
+        """Return the longest gap after ``since``."""
         lists = [[since, *(ack for ack in acks if ack >= since)] for acks in self.acks]
         return Gap(_longest([moment for acks in lists for moment in acks]), max(map(_longest, lists)))
 
@@ -82,7 +82,7 @@ def _longest(moments: list[float]) -> float:
 
 
 def measure(system: RaftKV, way: Way, times: int) -> list[Gap]:
-    """One gap a change. Raises BenchError when a write failed."""
+    """Change the leader ``times`` times and return each gap. Raises BenchError if a write fails."""
     found = []
     for _ in range(times):
         system.heal()
@@ -104,7 +104,7 @@ def measure(system: RaftKV, way: Way, times: int) -> list[Gap]:
 
 
 def describe(gaps: list[Gap]) -> str:
-    """Median and worst of both views, in ms."""
+    """Format the median and worst gap in ms, for all writers and for the slowest writer."""
     views = {"all writers": [one.all for one in gaps], "the writer that waited longest": [one.worst for one in gaps]}
     return "; ".join(
         f"{name}: median {statistics.median(values) * 1000:.0f} ms, worst {max(values) * 1000:.0f} ms"
@@ -113,7 +113,7 @@ def describe(gaps: list[Gap]) -> str:
 
 
 def main() -> None:
-    """Print the gaps of both ways."""
+    """Print the gaps of both methods."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--times", type=int, default=10)
     times = parser.parse_args().times

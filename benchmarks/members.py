@@ -1,5 +1,7 @@
-"""Members of an eventual database: how much they take together, how far they are behind each other, and how one that has
-nothing gets everything. A part of the comparison (``--only members``).
+"""Measures the members of an eventual database: combined write throughput, replication lag, and full sync of an empty
+member.
+
+This is one part of the comparison (``--only members``).
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from raftkv.cli.connection import Connection
 
 KEYS: Final = 100_000
 CLIENTS: Final = 16
-"""Of each member."""
+"""Clients per member."""
 PIPELINES: Final = (1, 16)
 LAG_WITHIN_S: Final = 30.0
 PROBE_EVERY_S: Final = 0.02
@@ -33,7 +35,7 @@ def _connected(system: ThreeEventual, place: int) -> Connection:
 
 
 def _lags(system: ThreeEventual, stop: threading.Event, found: list[float]) -> None:
-    """How long what is written at one member needs to be seen at the next, in milliseconds."""
+    """Record how long a write at one member takes to become visible at another, in milliseconds."""
     with _connected(system, 0) as writer, _connected(system, 1) as reader:
         while not stop.wait(PROBE_EVERY_S):
             began = time.monotonic()
@@ -67,7 +69,7 @@ def _write_everywhere(system: ThreeEventual, pipeline: int, seconds: float, reme
 
 
 def _waits(system: ThreeEventual, place: int, stop: threading.Event, worst: list[float]) -> None:
-    """The longest that one client waits for a write."""
+    """Record the longest write latency of one client."""
     with _connected(system, place) as connection:
         while not stop.wait(0.001):
             began = time.monotonic()
@@ -81,7 +83,7 @@ def _size(system: ThreeEventual, place: int) -> int:
 
 
 def _get_everything(system: ThreeEventual, keys: int, remember: Remember) -> None:
-    """The last member is cut off, the first gets ``keys`` writes, and the last comes back."""
+    """Partition the last member, write ``keys`` keys to the first, then heal and time the catch-up."""
     with _connected(system, 2) as last:
         last.ask("FLUSHDB")
         wait_until(lambda: not _size(system, 0), "all are empty", LAG_WITHIN_S)
@@ -100,7 +102,7 @@ def _get_everything(system: ThreeEventual, keys: int, remember: Remember) -> Non
 
 
 def measure(directory: Path, seconds: float, keys: int, remember: Remember) -> None:
-    """All of it on one cluster."""
+    """Run all measurements on one cluster."""
     with ThreeEventual(directory) as system:
         for pipeline in PIPELINES:
             _write_everywhere(system, pipeline, seconds, remember)

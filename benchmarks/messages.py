@@ -1,4 +1,4 @@
-"""What frameworks lean on: a script, a stream, a channel with many subscribers, a queue with somebody who waits."""
+"""Workloads that frameworks rely on: a script, a stream, pub/sub with many subscribers, and a blocking queue."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ VALUE: Final = "x" * tools.VALUE_BYTES
 SCRIPT: Final = "return redis.call('SET', KEYS[1], ARGV[1])"
 SUBSCRIBERS: Final = 100
 REST_S: Final = 0.004
-"""Before each command that is timed alone: the consumer has come to wait by then, and the nodes rest."""
+"""The pause before each individually timed command, so that the consumer has blocked and the nodes are idle."""
 WITHIN_S: Final = 30.0
 
 Measure = Callable[[LoadedSystem, float], Sample]
-"""With the share of the usual number of requests."""
+"""Runs one measurement with the given fraction of the usual number of requests."""
 
 
 def _piped(requests: int, *words: str) -> Measure:
@@ -38,7 +38,7 @@ def _piped(requests: int, *words: str) -> Measure:
 
 
 def _publish(system: LoadedSystem, share: float) -> Sample:
-    """The clock stops when the last subscriber has the last message."""
+    """Measure PUBLISH throughput until the last subscriber has received the last message."""
     requests, ports, leader = int(30_000 * share), system.ports, system.port
     size = len(encode_command([b"message", b"news", VALUE.encode()]))
     with ExitStack() as stack, ThreadPoolExecutor() as pool:
@@ -55,7 +55,7 @@ def _publish(system: LoadedSystem, share: float) -> Sample:
 
 
 def _drain(sockets: Sequence[socket.socket], left: int) -> float:
-    """Seconds from the first of so many bytes to the last."""
+    """Read ``left`` bytes from the sockets. Return the seconds from the first byte to the last."""
     room, began = bytearray(1 << 20), 0.0
     while left > 0:
         sizes = [one.recv_into(room) for one in select.select(sockets, [], [], WITHIN_S)[0]]
@@ -66,7 +66,7 @@ def _drain(sockets: Sequence[socket.socket], left: int) -> float:
 
 
 def _alone(*, queue: bool) -> Measure:
-    """From sending RPUSH until the consumer has the element, or from sending SET until its answer."""
+    """Return a latency measurement: from RPUSH until the consumer has the element, or from SET until its reply."""
 
     def measure(system: LoadedSystem, share: float) -> Sample:
         port, took_ms = system.port, []
@@ -84,7 +84,7 @@ def _alone(*, queue: bool) -> Measure:
                 reply = (consumer if queue else producer).read()
                 took_ms.append(1000 * (time.perf_counter() - began))
                 if reply not in ("OK", [b"jobs", VALUE.encode()]) or (queue and producer.read() != 1):
-                    raise BenchError(f"the answer was {reply!r}")
+                    raise BenchError(f"unexpected reply: {reply!r}")
         cuts = statistics.quantiles(took_ms, n=100)
         return Sample(1000 / statistics.mean(took_ms), cuts[49], cuts[98], 0, len(took_ms))
 

@@ -1,10 +1,10 @@
-"""How long no write is acknowledged when the leader is killed or cut off, and when it is back: raftkv beside etcd.
+"""Compares the write downtime of raftkv and etcd when the leader is killed, partitioned and reconnected.
 
-``python -m benchmarks.outage`` runs as root, because each node gets a network namespace. Two links lead out of it: one to
-the clients and one to the other nodes. A partition blocks the node's port on the switch between the nodes: whatever is
-sent is lost without a word, connections stay open, and clients reach every node all the time, as when the network
-between servers fails. This process has a namespace of its own around all that. So nothing of the machine's network changes,
-and the kernel removes everything with the last process, however that ends.
+``python -m benchmarks.outage`` must run as root, because each node gets a network namespace with two links: one to the
+clients and one to the other nodes. A partition blocks the node's port on the bridge between the nodes. Packets are
+dropped silently, connections stay open, and clients can still reach every node, as in a real network failure between
+servers. This process runs in its own enclosing namespace, so the machine's network is untouched, and the kernel removes
+everything when the last process exits for any reason.
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ NODES: Final = 3
 CLONE_NEWNS: Final = 0x00020000
 CLONE_NEWNET: Final = 0x40000000
 PARTITION_S: Final = (2.0, 8.0)
-"""The shortest and the longest. TCP sends again at growing intervals, so how soon a healed link is used depends on how
-long it was broken: the partitions of a run are spread evenly.
+"""The shortest and longest partition. TCP retransmits with backoff, so recovery time depends on how long the link was
+down. The partitions of a run are spread evenly over this range.
 """
 
 Figures = dict[str, list[float]]
-"""``system/figure`` to all values."""
+"""All values of each ``system/figure``."""
 
 
 class Network:
-    """Hosts in namespaces: ``clients`` and ``nodes`` are switches, the first of which this process is on, too."""
+    """Hosts in network namespaces, joined by the bridges ``clients`` and ``nodes``. This process is on ``clients``."""
 
     def __init__(self) -> None:
-        """Move this process, which has one thread, into namespaces of its own. Raises BenchError."""
+        """Move this process, which must be single-threaded, into its own namespaces. Raises BenchError."""
         libc = ctypes.CDLL(None, use_errno=True)
         if libc.unshare(CLONE_NEWNS | CLONE_NEWNET):
             reason = os.strerror(ctypes.get_errno())
@@ -75,18 +75,18 @@ class Network:
             _run(f"ip link set {port} master {switch} up")
             _run(f"ip -n {name} address add 10.0.{number}.{place + 1}/24 dev {switch}")
             _run(f"ip -n {name} link set {switch} up")
-        _run(f"bridge link set dev clients{place} isolated on")  # nodes talk to each other on the other one only
-        for other in range(NODES):  # as behind a router: who is cut off is not forgotten
+        _run(f"bridge link set dev clients{place} isolated on")  # nodes may reach each other only over the other bridge
+        for other in range(NODES):  # static ARP entries, as behind a router, survive a partition
             if other != place:
                 _run(f"ip -n {name} neighbour add 10.0.1.{other + 1} lladdr 02:00:00:00:01:0{other} dev nodes")
         return Host(f"10.0.0.{place + 1}", f"10.0.1.{place + 1}", ("ip", "netns", "exec", name))
 
     def cut(self, place: int) -> None:
-        """Lose whatever this host and the others send each other."""
+        """Drop all traffic between this host and the other nodes."""
         _run(f"bridge link set dev nodes{place} state disabled")
 
     def heal(self, place: int) -> None:
-        """Lose nothing any more."""
+        """Restore this host's traffic."""
         _run(f"bridge link set dev nodes{place} state forwarding")
 
 
@@ -95,18 +95,18 @@ def _run(command: str) -> None:
 
 
 def partitions(times: int) -> list[float]:
-    """How many seconds each lasts."""
+    """Return the duration of each partition in seconds."""
     shortest, longest = PARTITION_S
     return [shortest + (longest - shortest) * (number + 0.5) / times for number in range(times)]
 
 
 def longest_gap(moments: list[float]) -> float:
-    """Between two neighbours; ``moments`` ascend."""
+    """Return the longest interval between consecutive ``moments``, which must be sorted."""
     return max(later - earlier for earlier, later in itertools.pairwise(moments))
 
 
 def cut_leader_off(system: RaftKVApart | Etcd, network: Network, seconds: float) -> dict[str, float]:
-    """Figures of one partition that lasts so long, or until a write is acknowledged if that takes longer."""
+    """Partition the leader for ``seconds``, or until a write is acknowledged if that is later. Return the figures."""
     with Writers(system) as writers:
         began = time.perf_counter()
 
@@ -118,7 +118,7 @@ def cut_leader_off(system: RaftKVApart | Etcd, network: Network, seconds: float)
         network.cut(leader)
         cut = time.perf_counter()
         again = wait_until(lambda: writers.first_ack_after(cut), "a write is acknowledged again", BACK_WITHIN_S)
-        time.sleep(max(0.0, cut + seconds - time.perf_counter()))  # the partition lasts so long
+        time.sleep(max(0.0, cut + seconds - time.perf_counter()))  # keep the partition for its full duration
         healed = time.perf_counter()
         network.heal(leader)
         back = wait_until(
@@ -134,7 +134,7 @@ def cut_leader_off(system: RaftKVApart | Etcd, network: Network, seconds: float)
 
 
 def measure(system: RaftKVApart | Etcd, network: Network, times: int, remember: Callable[[str, float], None]) -> None:
-    """Kill the leader and cut it off, in turn."""
+    """Alternately kill and partition the leader."""
     for seconds in partitions(times):
         remember("killed s", kill_leader(system))
         system.start_nodes()
@@ -143,7 +143,7 @@ def measure(system: RaftKVApart | Etcd, network: Network, times: int, remember: 
 
 
 def everything(times: int, directory: Path, console: Console, figures: Figures) -> None:
-    """Both systems, one after the other; what was found is in ``figures`` at once."""
+    """Measure both systems in turn, adding each result to ``figures`` immediately."""
     network = Network()
     for kind in (RaftKVApart, Etcd):
 
@@ -156,7 +156,7 @@ def everything(times: int, directory: Path, console: Console, figures: Figures) 
 
 
 def rows(figures: Figures) -> Iterator[tuple[str, ...]]:
-    """Of the table: median and worst of both systems, and the ratio of the medians."""
+    """Yield the table rows: the median and worst value of both systems, and the ratio of the medians."""
     medians = {name: statistics.median(values) for name, values in figures.items()}
     for goal in OUTAGE_GOALS:
         cells = [
@@ -169,9 +169,9 @@ def rows(figures: Figures) -> Iterator[tuple[str, ...]]:
 
 
 def report(figures: Figures, console: Console) -> None:
-    """The table, and the same with every value as JSON."""
+    """Print the table and save all values as JSON."""
     facts = machine()
-    table = Table("seconds", "raftkv p50", "worst", "etcd p50", "worst", "ratio", title="Nobody is served")
+    table = Table("seconds", "raftkv p50", "worst", "etcd p50", "worst", "ratio", title="Downtime")
     for row in rows(figures):
         table.add_row(*row)
     console.print("  ".join(f"{name} {value}" for name, value in facts.items()))
@@ -186,14 +186,14 @@ def report(figures: Figures, console: Console) -> None:
 
 
 def main() -> int:
-    """Measure, and report also what there is when it stops early: then 1, or 130 when it was interrupted."""
+    """Measure and report, even after an early stop. Return 1 after an error, or 130 after an interrupt."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.outage", description=__doc__)
     parser.add_argument("--times", type=int, default=30, help="kills, and partitions, of each system (default 30)")
     times = parser.parse_args().times
     if times < 1:
         parser.error(f"--times is {times}; at least 1 is needed")
     if os.geteuid() != 0:
-        raise BenchError("network namespaces can be made by root only: run this as root")
+        raise BenchError("only root can create network namespaces: run this as root")
     if not shutil.which("bridge"):
         raise BenchError("ip and bridge are missing: install iproute2")
     signal.signal(signal.SIGTERM, signal.default_int_handler)

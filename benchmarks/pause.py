@@ -1,8 +1,7 @@
-"""What a client notices while a node writes a snapshot, and what that costs in memory.
+"""Measures client latency and extra memory while a node writes a snapshot.
 
-``python -m benchmarks.pause`` fills one node, loads it with writes, and compares the latency of single
-writes of one client before and during BGSAVE. The node forks: the fork stops it once, and afterwards each
-page that it changes first is copied.
+``python -m benchmarks.pause`` fills one node, loads it with writes, and compares one client's write latency before and
+during BGSAVE. The node forks, which stalls it once. After that, each page is copied on its first write.
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ from raftkv.cli.connection import Connection
 from raftkv.cli.topology import LOOPBACK
 
 CALM_S: Final = 5.0
-"""How long the latency before the snapshot is looked at."""
+"""How long the baseline latency is measured before the snapshot."""
 MEMORY_POLL_S: Final = 0.05
 SNAPSHOT_WITHIN_S: Final = 300.0
 
 
 @dataclass(slots=True)
 class Latency:
-    """Of single commands, milliseconds."""
+    """The latency distribution of single commands, in milliseconds."""
 
     p50: float
     p99: float
@@ -41,7 +40,7 @@ class Latency:
 
     @classmethod
     def of(cls, seconds: list[float]) -> Latency:
-        """From samples, of which there must be some."""
+        """Summarize a non-empty list of samples."""
         ordered = sorted(one * 1000 for one in seconds)
         return cls(
             statistics.median(ordered), ordered[int(len(ordered) * 0.99)], ordered[-1], sum(one > 20 for one in ordered)
@@ -53,14 +52,14 @@ class Latency:
 
 @dataclass(slots=True)
 class Pause:
-    """What was found."""
+    """The result of one measurement."""
 
     calm: Latency
     during: Latency
     seconds: float
-    """That the snapshot took."""
+    """The duration of the snapshot."""
     copied_mib: float
-    """Most memory that the two processes had and the one before did not (proportional set size)."""
+    """The peak extra memory of parent and child together (proportional set size)."""
 
 
 @dataclass(slots=True)
@@ -82,14 +81,12 @@ class _Probe:
                 self.samples.append((began, time.monotonic() - began))
 
     def between(self, start: float, end: float) -> list[float]:
-        """Commands that were under way at some time from ``start`` to ``end``."""
+        """Return the latencies of the commands in flight at any time between ``start`` and ``end``."""
         return [took for began, took in self.samples if began + took >= start and began <= end]
 
 
 def _load(port: int, keys: int, pipeline: int, stop: threading.Event) -> None:
-    """Writes all over the keys, so that pages are changed and copied; a little rest, so that
-    the machine is not full.
-    """
+    """Write random keys, so that pages are copied. Short pauses keep the machine from being saturated."""
     rng = Random(4)  # noqa: S311 -- which keys are written
     with Connection(LOOPBACK, port, timeout_s=60.0) as connection:
         while not stop.wait(0.002):
@@ -100,7 +97,7 @@ def _load(port: int, keys: int, pipeline: int, stop: threading.Event) -> None:
 
 
 def _pss_mib(pid: int) -> float:
-    """Proportional set size: shared pages are counted by halves, so that parent and child may be added."""
+    """Return the proportional set size, which splits shared pages so that parent and child can be added."""
     try:
         text = Path(f"/proc/{pid}/smaps_rollup").read_text()
     except OSError:
@@ -116,7 +113,7 @@ def _children(pid: int) -> list[int]:
 
 
 def measure(system: OneRaftKV | OneRedis, keys: int, pipeline: int) -> Pause:
-    """``pipeline`` commands at a time load the node besides the client that is measured; 0: none."""
+    """Measure one snapshot, with a background load of ``pipeline`` commands at a time (0: none)."""
     pid, crew = system.processes[0].pid, Crew()
     one = _Probe(system.port, keys, crew.stop)
     crew.threads.append(threading.Thread(target=one.run))

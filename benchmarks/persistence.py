@@ -1,7 +1,7 @@
-"""What a node does with its disk: group commit, recovery, snapshots, compression. A part of the
-comparison (``--only persistence``).
+"""Measures a node's persistence: group commit, recovery, snapshots and compression.
 
-Everything stands beside the same work by Redis or by the bare system call, in the same run and on the same directory.
+This is one part of the comparison (``--only persistence``). The baseline is the same work done by Redis or by the bare
+system call, in the same run and the same directory.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftkv.server.telemetry import TimedFiles
 
 WRITERS: Final = (1, 8, 64)
 ENTRY_BYTES: Final = 256
-"""Of one writer's entry."""
+"""The size of each writer's entries."""
 BLOCK: Final = 4096
 ZSTD_LEVELS: Final = (1, 3, 6, 9)
 LOG_ENTRY_COMMANDS: Final = 100
@@ -35,12 +35,12 @@ COMPRESSED_ENTRIES: Final = 1000
 MIB: Final = float(1 << 20)
 
 Remember = Callable[[str, float], None]
-"""Keeps and shows a figure: ``system/what unit`` and its value."""
+"""Stores and prints a figure, given its name (``system/what unit``) and value."""
 
 
 # ------------------------------------------------------------------ group commit
 def plain_syncs(directory: Path, seconds: float) -> float:
-    """Writes of one block in a zero-filled file, each with fdatasync, in a second: what the disk does without a log."""
+    """Return the disk's raw rate of one-block writes with fdatasync to a zero-filled file, per second."""
     path = str(directory / "plain")
     files = OsFiles()
     file = files.open(path, create=True)
@@ -59,7 +59,7 @@ def plain_syncs(directory: Path, seconds: float) -> float:
 
 
 def log_syncs(directory: Path, writers: int, seconds: float) -> tuple[float, float]:
-    """(syncs, entries) in a second of a log whose writers each append an entry, wait until it is durable, and go on."""
+    """Return the log's (syncs, entries) per second when each writer waits for durability before its next append."""
     syncs: list[float] = []
     woken = threading.Event()
     files = TimedFiles(OsFiles(), time.monotonic, syncs.append)
@@ -83,7 +83,7 @@ def log_syncs(directory: Path, writers: int, seconds: float) -> tuple[float, flo
 
 
 def group_commit(directory: Path, seconds: float, remember: Remember) -> None:
-    """The log beside the disk."""
+    """Compare the log's sync rate with that of the raw disk."""
     remember("disk/plain fdatasync /s", plain_syncs(directory, seconds))
     for writers in WRITERS:
         syncs, entries = log_syncs(directory, writers, seconds)
@@ -93,9 +93,7 @@ def group_commit(directory: Path, seconds: float, remember: Remember) -> None:
 
 # ------------------------------------------------------------------ recovery and snapshots
 def recovery(directory: Path, keys: int, remember: Remember) -> None:
-    """Log and snapshot of raftkv, AOF and RDB of Redis, of the same writes: how long they take to come back, and
-    how much memory the process has then.
-    """
+    """Measure recovery time and memory for the same data from raftkv's log and snapshot, and Redis' AOF and RDB."""
     with OneRaftKV(directory) as node:
         fill(node.port, keys)
         log_s, _, replay_s = node.recover()
@@ -125,7 +123,7 @@ def recovery(directory: Path, keys: int, remember: Remember) -> None:
 
 
 def snapshot_pause(directory: Path, keys: int, remember: Remember) -> None:
-    """The latency of a client while a snapshot is taken, without and with other load."""
+    """Measure a client's latency during a snapshot, without and with background load."""
     for kind, name in ((OneRaftKV, "raftkv"), (OneRedis, "redis")):
         with kind(directory) as system:
             fill(system.port, keys)
@@ -141,7 +139,7 @@ def snapshot_pause(directory: Path, keys: int, remember: Remember) -> None:
 
 # ------------------------------------------------------------------ compression
 def compression(directory: Path, keys: int, remember: Remember) -> None:
-    """Size and speed of the levels, on what a snapshot holds and on entries of the log."""
+    """Measure the ratio and speed of each compression level, on snapshot data and on log entries."""
     with OneRaftKV(directory) as node:
         fill(node.port, keys)
         node.call("SAVE")
@@ -154,7 +152,7 @@ def compression(directory: Path, keys: int, remember: Remember) -> None:
 
 
 def _log_entries() -> list[bytes]:
-    """As the load of the other parts makes them."""
+    """Return log entries like those that the other benchmarks produce."""
     entries = []
     for commands, data in batches(LOG_ENTRY_COMMANDS * COMPRESSED_ENTRIES):
         size = len(data) // commands

@@ -1,4 +1,4 @@
-"""Processor time: what a command costs each process, however busy the machine is with others."""
+"""Measures each process's CPU time per command, which does not depend on other load on the machine."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import Final, NamedTuple
 TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 
 Roles = Mapping[str, Sequence[int]]
-"""``leader`` and ``follower`` to the processes that have this part now."""
+"""The pids that currently have each role (``leader``, ``follower``)."""
 
 
 class Spent(NamedTuple):
-    """Seconds in the program and in the kernel on its behalf, all threads together."""
+    """User and system CPU time in seconds, summed over all threads."""
 
     user_s: float
     system_s: float
@@ -25,19 +25,19 @@ class Spent(NamedTuple):
 
 
 def spent(pid: int) -> Spent:
-    """So far (utime and stime of /proc/<pid>/stat)."""
+    """Return the process's CPU time so far (utime and stime of /proc/<pid>/stat)."""
     fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
     return Spent(int(fields[11]) / TICKS_PER_S, int(fields[12]) / TICKS_PER_S)
 
 
 class Meter:
-    """Runs from its making; :meth:`cost` reads it."""
+    """Measures CPU time from its construction until :meth:`cost` is called."""
 
     def __init__(self, roles: Roles) -> None:
         self._before = {role: [(pid, spent(pid)) for pid in pids] for role, pids in roles.items()}
 
     def cost(self, commands: int) -> dict[str, tuple[float, float]]:
-        """Microseconds (user, system) of a command for each role, the mean of its processes."""
+        """Return the (user, system) microseconds per command for each role, averaged over its processes."""
         found = {}
         for role, processes in self._before.items():
             changes = [

@@ -1,8 +1,8 @@
-"""``python -m benchmarks.reads``: GETs at the leader, at a follower and at all three nodes, in each mode of READ.
+"""``python -m benchmarks.reads``: GETs at the leader, at a follower and at all three nodes, in each READ mode.
 
-On a machine with fewer cores than nodes and load generators the rate says how the cores were shared, not what a node
-can serve. So the processor time that a read costs each node is measured as well: a node that has a core to itself
-serves at most 1 000 000 / (microseconds a read) of them a second.
+On a machine with fewer cores than nodes and load generators, throughput shows how the cores were shared rather than
+what a node can serve. The CPU time per read is therefore measured too: a node with a dedicated core serves at most
+1,000,000 / (microseconds per read) reads per second.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Reads:
         tools.resp(system.port, "fill", clients=50, pipeline=16, seconds=FILL_WITHIN_S, keys=KEYS)
 
     def measure(self, name: str, mode: str, asked: Sequence[int]) -> None:
-        """Load the nodes at these places (0: the leader) at once."""
+        """Load the ``targets`` nodes concurrently (0 is the leader), and add a table row."""
         system = self._system
         before = [spent(system.pid(place)).total_s for place in self._order]
 
@@ -70,7 +70,7 @@ class Reads:
 
 
 def measure_all(directory: Path, seconds: float, pipeline: int, table: Table) -> None:
-    """Every mode and place, without and with the leader's lease."""
+    """Measure every mode and target, without and with the leader lease."""
     for lease in ("no", "yes"):
         os.environ["RAFTKV_READ_LEASE"] = lease
         with RaftKV(directory) as system:
@@ -86,12 +86,12 @@ def measure_all(directory: Path, seconds: float, pipeline: int, table: Table) ->
 def main() -> int:
     """Print the table."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.reads", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=4.0, help="of each case")
+    parser.add_argument("--seconds", type=float, default=4.0, help="duration of each case")
     parser.add_argument("--pipeline", type=int, default=1, help="commands that a client sends at once")
     arguments = parser.parse_args()
     tools.build()
     table = Table(
-        "where", "mode", "GET/s", "leader us a read", "follower us a read", "all nodes us a read",
+        "where", "mode", "GET/s", "leader us/read", "follower us/read", "all nodes us/read",
         title=f"{CLIENTS} clients, pipeline {arguments.pipeline}; load {os.getloadavg()[0]:.1f} at the beginning",
     )  # fmt: skip
     directory = Path(tempfile.mkdtemp(prefix="reads-", dir=tools.BUILD))

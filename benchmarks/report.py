@@ -1,4 +1,4 @@
-"""Medians, ratios, tables, files."""
+"""Summarizes benchmark results as medians, ratios, tables and files."""
 
 from __future__ import annotations
 
@@ -27,22 +27,20 @@ class Results:
 
     def __init__(self) -> None:
         self.samples: dict[str, list[Sample]] = {}
-        """``system/case`` to one sample a round."""
+        """The samples of each ``system/case``, one per round."""
         self.figures: dict[str, list[float]] = {}
-        """``system/figure unit`` to all values."""
+        """All values of each ``system/figure unit``."""
         self.problems: list[str] = []
-        """What could not be measured, and why."""
+        """The failed measurements, with their reasons."""
         self.fast_path = ""
-        """Which form of its hot path raftkv ran, as it says itself; "": it said nothing."""
+        """The fast path implementation that raftkv reported; empty if it reported none."""
 
     def add(self, system: str, case: str, sample: Sample) -> None:
-        """A round's sample."""
+        """Add one round's sample."""
         self.samples.setdefault(f"{system}/{case}", []).append(sample)
 
     def medians(self) -> dict[str, float]:
-        """For the goals: of throughput, of latency and of single figures. A case with error replies counts as not
-        measured.
-        """
+        """Return the medians of throughput, latency and single figures. A case with error replies is left out."""
         found: dict[str, float] = {}
         for name, samples in self.samples.items():
             if not any(one.errors for one in samples):
@@ -51,7 +49,7 @@ class Results:
         return found | {name: statistics.median(values) for name, values in self.figures.items()}
 
     def processor_us(self, name: str) -> dict[str, tuple[float, float]]:
-        """Medians of (user, system) time of a command for each role of a case."""
+        """Return a case's median (user, system) CPU time per command for each role."""
         costs = [one.processor_us for one in self.samples.get(name, ()) if one.processor_us]
         return {
             role: (statistics.median(one[role][0] for one in costs), statistics.median(one[role][1] for one in costs))
@@ -59,7 +57,7 @@ class Results:
         }
 
     def as_dict(self) -> dict[str, Any]:
-        """Everything, for JSON."""
+        """Return all results in a JSON-serializable form."""
         medians = self.medians()
         return {
             "machine": machine(),
@@ -77,7 +75,7 @@ class Results:
 
 
 def machine() -> dict[str, str]:
-    """Where and when: figures mean nothing without."""
+    """Return the date, hardware and software versions, which are needed to interpret the results."""
     cpu = next(
         (
             line.partition(":")[2].strip()
@@ -99,11 +97,11 @@ def machine() -> dict[str, str]:
 
 
 def show(results: Results, console: Console) -> None:
-    """The tables."""
+    """Print the result tables."""
     medians = results.medians()
     console.print()
     console.print("  ".join(f"{name} {value}" for name, value in machine().items()))
-    console.print(f"raftkv's hot path: {results.fast_path or 'not said'}")
+    console.print(f"raftkv's hot path: {results.fast_path or 'not reported'}")
     console.print(_loads(results))
     if any(PREFIX in name for name in results.samples):
         console.print(_default_tests(results, medians))
@@ -119,7 +117,7 @@ def show(results: Results, console: Console) -> None:
 
 
 def _cost(results: Results, name: str, role: str) -> str:
-    """User and system time of a command."""
+    """Format the user and system CPU time per command."""
     found = results.processor_us(name).get(role)
     return f"{found[0]:.1f} + {found[1]:.1f}" if found else "-"
 
@@ -127,7 +125,7 @@ def _cost(results: Results, name: str, role: str) -> str:
 def _loads(results: Results) -> Table:
     table = Table(
         "system", "case", "ops/s", "p50 ms", "p99 ms", "leader us", "follower us", "rounds", "errors",
-        title="Medians of the rounds; us: processor time of a command, user + system",
+        title="Medians of the rounds; us: CPU time per command, user + system",
     )  # fmt: skip
     for system in SYSTEMS:
         for name, samples in results.samples.items():
@@ -141,7 +139,7 @@ def _loads(results: Results) -> Table:
 
 
 def _errors(samples: list[Sample]) -> str:
-    """How many, and the first."""
+    """Format the error count and the first error."""
     count = sum(one.errors for one in samples)
     return escape(f"{count}: {next(one.error for one in samples if one.errors)}") if count else "none"
 
@@ -177,7 +175,7 @@ def _goals(medians: dict[str, float]) -> Table:
 
 
 def save(results: Results) -> list[Path]:
-    """JSON under the date and as ``latest.json``, and the plot."""
+    """Write the JSON results (timestamped and as ``latest.json``) and the plot. Return their paths."""
     OUT.mkdir(exist_ok=True)
     stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
     text = json.dumps(results.as_dict(), indent=2) + "\n"
@@ -190,7 +188,7 @@ def save(results: Results) -> list[Path]:
 
 
 def _plot(results: Results, path: Path) -> None:
-    """Throughput of every case, a row of bars a system, on a logarithmic axis."""
+    """Plot the throughput of every case as bars grouped by system, on a logarithmic axis."""
     import matplotlib as mpl
 
     mpl.use("Agg")

@@ -1,6 +1,7 @@
-"""The rounds: each system is started afresh, loaded case by case and stopped, and then the next.
+"""Runs the benchmark rounds. In each round, every system in turn is started afresh, loaded case by case and stopped.
 
-So no two compete for the machine, and what it does over an hour strikes all. Every other round has the reverse order.
+No two systems compete for the machine, and slow drift in its speed affects all of them. Every other round runs in
+reverse order.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ MESSAGES: Final = "messages"
 
 
 class Case(NamedTuple):
-    """One load."""
+    """One workload: operation, number of clients and pipeline depth."""
 
     op: str
     clients: int
@@ -66,11 +67,11 @@ CASES: Final[dict[str, dict[str, tuple[Case, ...]]]] = {
     MESSAGES: {"raftkv": (), "redis": ()},
     DEFAULT_TESTS: {"raftkv": (), "redis": ()},
 }
-"""Part of the comparison to system to its cases. The last two parts make their own load."""
+"""The cases of each system, by part of the comparison. The last two parts generate their own load."""
 
 
 def names() -> Iterator[str]:
-    """``system/case`` of everything that the rounds measure."""
+    """Yield the ``system/case`` name of everything that the rounds measure."""
     for systems in CASES.values():
         yield from (f"{system}/{case.name}" for system, cases in systems.items() for case in cases)
     for system in CASES[MESSAGES]:
@@ -80,7 +81,7 @@ def names() -> Iterator[str]:
 
 
 def measure(run: Run, parts: Collection[str], systems: Collection[str]) -> None:
-    """All rounds of these parts with these systems."""
+    """Run all rounds of the given parts on the given systems."""
     wanted = [name for name in SYSTEMS if name in systems and any(name in CASES[part] for part in parts)]
     for number in range(1, run.extent.rounds + 1):
         for name in wanted if number % 2 else reversed(wanted):
@@ -89,7 +90,7 @@ def measure(run: Run, parts: Collection[str], systems: Collection[str]) -> None:
 
 
 def _turn(run: Run, name: str, parts: Collection[str]) -> None:
-    """One system's part of a round."""
+    """Run one system's share of a round."""
     cases = [case for part in parts for case in CASES[part].get(name, ())]
     reads = [case for case in cases if case.op == "get"]
     with SYSTEMS[name](run.directory) as system:

@@ -1,4 +1,4 @@
-"""One run of the comparison: how much it measures, what it found so far."""
+"""The state of one comparison run: its size and its results so far."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ class Extent:
 
     rounds: int
     seconds: float
-    """Of each case."""
+    """The duration of each case."""
     share: float
-    """Of the requests of each default test."""
+    """The fraction of each default test's requests to send."""
     memory_keys: int
     kills: int
 
@@ -33,7 +33,7 @@ QUICK: Final = Extent(rounds=1, seconds=0.5, share=0.1, memory_keys=100_000, kil
 
 
 class Run:
-    """Measures, keeps and shows; what fails is reported and the others go on."""
+    """Runs measurements, and stores and prints their results. A failure is reported without stopping the run."""
 
     def __init__(self, extent: Extent, directory: Path, console: Console) -> None:
         self.extent = extent
@@ -43,7 +43,7 @@ class Run:
         self.results = Results()
 
     def attempt(self, what: str, part: Callable[[], None]) -> None:
-        """A part that may fail alone."""
+        """Run ``part``, recording a failure instead of raising it."""
         try:
             part()
         except (BenchError, OSError, TimeoutError) as error:
@@ -51,7 +51,7 @@ class Run:
             self.console.print(f"  {what}: {error}", markup=False, style="red")
 
     def sample(self, system: str, case: str, measure: Callable[[], Sample]) -> None:
-        """One sample of one case."""
+        """Take, store and print one sample of a case."""
 
         def once() -> None:
             found = measure()
@@ -65,11 +65,13 @@ class Run:
         self.attempt(f"{system}, {case}", once)
 
     def figures(self, name: str, values: list[float]) -> None:
-        """Single figures, ``system/what unit``; of fewer keys than a full run has they get a name of their own."""
+        """Store and print the values of a figure named ``system/what unit``."""
         self.results.figures[name] = values
         self.console.print(f"  {name}: {', '.join(f'{value:,.2f}' for value in values)}", markup=False)
 
     def figures_of_keys(self, name: str, values: list[float]) -> None:
-        """Figures that depend on the number of keys: those of a shorter run are held against no goal."""
+        """Store a figure that depends on the key count. A shorter run gets a different name, so that no goal
+        applies.
+        """
         keys = self.extent.memory_keys
         self.figures(name if keys == MEMORY_KEYS else f"{name}, {keys} keys", values)

@@ -137,20 +137,20 @@ CALLS = {
 
 
 def run(keyspace: Keyspace, script: str, *words: bytes, version: int = LATEST) -> Reply:
-    """The reply to one EVAL."""
+    """Run one EVAL and return its reply."""
     argv = [b"EVAL", script.encode(), *(words or [b"0"])]
     return lookup(argv).function(Context(keyspace, version=version), argv)
 
 
 def filled() -> Keyspace:
-    """A keyspace with the test data."""
+    """Return a keyspace with the test data."""
     keyspace = Keyspace()
     run(keyspace, HELPERS + DATA + DOCUMENT)
     return keyspace
 
 
 def timed(keyspace: Keyspace, script: str, share: int = 1) -> tuple[float, Reply]:
-    """CPU seconds and reply of a script with 1/``share`` of the step budget. The seconds are scaled back up."""
+    """Run a script with 1/``share`` of the step budget. Return its CPU seconds, scaled back up, and its reply."""
     with patch.object(engine, "LIMITS", engine.LIMITS._replace(steps=engine.LIMITS.steps // share)):
         keyspace.library.runtimes.clear()
         run(keyspace, "return 1")
@@ -160,7 +160,7 @@ def timed(keyspace: Keyspace, script: str, share: int = 1) -> tuple[float, Reply
 
 
 def runaway(word: str, share: int) -> Iterator[str]:
-    """One line for each endless script."""
+    """Yield one line for each endless script."""
     keyspace = filled()
     for name, script in RUNAWAY.items():
         if word in name:
@@ -169,7 +169,7 @@ def runaway(word: str, share: int) -> Iterator[str]:
 
 
 def commands(word: str, share: int) -> Iterator[str]:
-    """One line for each command."""
+    """Yield one line for each command."""
     keyspace = filled()
     for command in COMMANDS.replace("\n", "|").split("|"):
         if word in command:
@@ -179,7 +179,7 @@ def commands(word: str, share: int) -> Iterator[str]:
 
 
 def ordinary(word: str, _share: int) -> Iterator[str]:
-    """One line for each long script."""
+    """Yield one line for each long script."""
     with (
         tempfile.TemporaryDirectory() as folder,
         RedisAlone(Path(folder)) as server,
@@ -199,7 +199,7 @@ def ordinary(word: str, _share: int) -> Iterator[str]:
 
 
 def calls(word: str, _share: int) -> Iterator[str]:
-    """One line for each short script: the best of several rounds."""
+    """Yield one line for each short script, with the best of several rounds."""
     for name, script in CALLS.items():
         if word in name:
             keyspaces = {V3: Keyspace(), LATEST: Keyspace()}

@@ -1,4 +1,4 @@
-"""One raftkv node and one Redis with the same data, for what a single node does with its disk."""
+"""A single raftkv node and a single Redis with the same data, for the persistence benchmarks."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ _REDIS_LOADED: Final = re.compile(r"DB loaded from [a-z ]+: ([\d.]+) seconds")
 
 
 def batches(keys: int) -> Iterator[tuple[int, bytes]]:
-    """(commands, their bytes): SET of each key once, 64 bytes each, half of them random, always the same."""
-    rng = Random(1)  # noqa: S311 -- the same values for everybody
+    """Yield (count, encoded commands) that SET each key once to a reproducible, half-random 64-byte value."""
+    rng = Random(1)  # noqa: S311 -- the same values for every system
     for start in range(0, keys, BATCH):
         stop = min(keys, start + BATCH)
         noise = rng.randbytes(16 * (stop - start)).hex().encode()
@@ -41,7 +41,7 @@ def batches(keys: int) -> Iterator[tuple[int, bytes]]:
 
 
 def fill(port: int, keys: int) -> None:
-    """Write each key once. Raises BenchError when one is refused."""
+    """Write each key once. Raises BenchError if a write is rejected."""
     with socket.create_connection((LOOPBACK, port), timeout=FILL_TIMEOUT_S) as connection:
         for commands, data in batches(keys):
             connection.sendall(data)
@@ -54,7 +54,7 @@ def fill(port: int, keys: int) -> None:
 
 
 class OneRaftKV(System):
-    """A cluster of one node, fsync always, that takes snapshots only when it is asked to."""
+    """A one-node cluster with fsync always, which takes snapshots only on request."""
 
     name = "raftkv-one"
 
@@ -74,7 +74,7 @@ class OneRaftKV(System):
         self.launch(0, command)
 
     def recover(self) -> tuple[float, float, float]:
-        """SIGKILL, start again: seconds of (log, snapshot, replay), as the node says."""
+        """SIGKILL and restart the node. Return the (log, snapshot, replay) seconds that it reports."""
         kill_now(self.processes[0].pid)
         self.processes[0].wait()
         (self.directory / "log0").unlink()
@@ -83,7 +83,7 @@ class OneRaftKV(System):
         return float(found[2]), float(found[3]), float(found[4])
 
     def call(self, *words: str) -> None:
-        """A command that must succeed."""
+        """Run a command that must succeed."""
         with Connection(LOOPBACK, self.port, timeout_s=RECOVERY_WITHIN_S) as connection:
             connection.ask(*words)
 
@@ -93,12 +93,12 @@ class OneRaftKV(System):
 
 
 class OneRedis(RedisAlone):
-    """Redis alone; what it keeps it keeps when it is told to."""
+    """A single Redis that saves only on request."""
 
     name = "redis-one"
 
     def recover(self) -> float:
-        """SIGKILL, start again: seconds that loading took, as Redis says."""
+        """SIGKILL and restart Redis. Return the load time in seconds that it reports."""
         kill_now(self.processes[0].pid)
         self.processes[0].wait()
         (self.directory / "log0").unlink()
@@ -107,13 +107,13 @@ class OneRedis(RedisAlone):
         return float(wait_until(lambda: _REDIS_LOADED.search(self.log()), "redis loads", RECOVERY_WITHIN_S)[1])
 
     def call(self, *words: str) -> None:
-        """A command that must succeed."""
+        """Run a command that must succeed."""
         with Connection(LOOPBACK, self.port, timeout_s=RECOVERY_WITHIN_S) as connection:
             connection.ask(*words)
 
 
 class OneRedisWithFile(OneRedis):
-    """The same with an append-only file."""
+    """A single Redis with an append-only file."""
 
     name = "redis-aof"
     options: ClassVar[tuple[str, ...]] = (

@@ -1,4 +1,4 @@
-"""The systems under test: each starts its own processes on free loopback ports and ends them by pid."""
+"""The systems under test. Each starts its own processes on free loopback ports and stops them by pid."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ SYNCED: Final = (
     "--appendonly", "yes", "--appendfsync", "always", "--no-appendfsync-on-rewrite", "no",
     "--auto-aof-rewrite-percentage", "0",
 )  # fmt: skip
-"""Redis that has every write on its disk before it answers."""
+"""Options that make Redis fsync every write before it replies."""
 
 
 def wait_until(condition: Callable[[], Any], what: str, within_s: float = READY_WITHIN_S) -> Any:
-    """The first true value of ``condition``. Raises BenchError after ``within_s``."""
+    """Poll ``condition`` and return its first true value. Raises BenchError after ``within_s``."""
     deadline = time.monotonic() + within_s
     while not (value := condition()):
         if time.monotonic() > deadline:
@@ -62,7 +62,7 @@ def resident_mib(pid: int) -> float:
 
 
 def kill_now(pid: int) -> None:
-    """SIGKILL, and wait until the process has ended: from then on it answers nothing."""
+    """Send SIGKILL and wait until the process has exited, so that it can send no more replies."""
     handle = os.pidfd_open(pid)
     try:
         signal.pidfd_send_signal(handle, signal.SIGKILL)
@@ -73,18 +73,18 @@ def kill_now(pid: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """Where a node runs."""
+    """The network location of a node."""
 
     client: str = LOOPBACK
-    """Its address for clients."""
+    """The address for clients."""
     peer: str = LOOPBACK
-    """Its address for the other nodes."""
+    """The address for the other nodes."""
     enter: tuple[str, ...] = ()
-    """What a command begins with to run there."""
+    """The command prefix that runs a program on this host."""
 
 
 class Crew:
-    """Threads that work until the context ends: whatever they run looks at ``stop`` again and again."""
+    """Runs threads for the duration of a ``with`` block. Each thread must poll ``stop``."""
 
     def __init__(self) -> None:
         self.stop = threading.Event()
@@ -102,7 +102,7 @@ class Crew:
 
 
 class System:
-    """Context manager: inside it the system runs and serves, afterwards its processes and files are gone."""
+    """A context manager that starts a system, and on exit removes its processes and files."""
 
     name: ClassVar[str]
 
@@ -129,7 +129,7 @@ class System:
         raise NotImplementedError
 
     def launch(self, place: int, command: list[str]) -> None:
-        """Start process ``place``, its output in ``log<place>``, out of reach of the terminal's Ctrl-C."""
+        """Start the process of ``node`` with its output in ``log<node>``, shielded from the terminal's Ctrl-C."""
         with (self.directory / f"log{place}").open("ab") as log:
             self.processes[place] = subprocess.Popen(
                 command,
@@ -142,14 +142,14 @@ class System:
             )
 
     def launch_missing(self, count: int, command: Callable[[int], list[str]]) -> None:
-        """Start each of ``count`` processes that does not run."""
+        """Start whichever of the ``count`` processes are not running."""
         for place in range(count):
             running = self.processes.get(place)
             if running is None or running.poll() is not None:
                 self.launch(place, command(place))
 
     def stop_all(self) -> None:
-        """SIGTERM to what was started, then SIGKILL to what is still there."""
+        """Send SIGTERM to all processes, then SIGKILL to those that do not exit."""
         living = [one for one in self.processes.values() if one.poll() is None]
         for one in living:
             one.terminate()
@@ -162,7 +162,7 @@ class System:
         self.processes.clear()
 
     def log(self, place: int = 0) -> str:
-        """The end of what process ``place`` printed."""
+        """Return the tail of a process's output."""
         path = self.directory / f"log{place}"
         return path.read_text(errors="replace")[-2000:] if path.exists() else ""
 
@@ -171,25 +171,23 @@ class LoadedSystem(System):
     """A system that the load generators drive."""
 
     first: ClassVar[str] = ""
-    """What each connection of the load generator begins with."""
+    """A command that each connection of the load generator sends first."""
     ports: list[int]
-    """Of all nodes, for clients."""
+    """The client ports of all nodes."""
 
     def roles(self) -> Roles:
-        """Its processes, by what they do now."""
+        """Return the system's pids by their current role."""
         raise NotImplementedError
 
     def load(self, op: str, *, clients: int, pipeline: int = 1, seconds: float, keys: int) -> Sample:
-        """Load the leader with one operation: ``set``, ``get``, ``fill`` (each key once) and what the generator of
-        this system knows besides.
-        """
+        """Load the leader with one operation: ``set``, ``get``, ``fill`` (each key once), or a system-specific one."""
         return tools.resp(
             self.port, op, clients=clients, pipeline=pipeline, seconds=seconds, keys=keys, first=self.first
         )
 
     @property
     def port(self) -> int:
-        """Of the leader, for its best figures."""
+        """The leader's client port, which gives the best results."""
         raise NotImplementedError
 
     def prepare_reads(self, keys: int) -> None:
@@ -197,18 +195,18 @@ class LoadedSystem(System):
         self.load("fill", clients=50, pipeline=16, seconds=FILL_WITHIN_S, keys=keys)
 
     def metered(self, measure: Callable[[], Sample]) -> Sample:
-        """A sample with the processor time of a command. Raises BenchError when another process led afterwards."""
+        """Take a sample and add the CPU time per command. Raises BenchError if the leader changed meanwhile."""
         roles = self.roles()
         meter = Meter(roles)
         sample = measure()
         cost = meter.cost(sample.commands)
         if self.roles() != roles:
-            raise BenchError("another node leads than before, so this says nothing")
+            raise BenchError("the leader changed, so the measurement is invalid")
         return replace(sample, processor_us=cost if sample.commands else {})
 
 
 class RedisAlone(LoadedSystem):
-    """One Redis without persistence: replicates nothing, keeps nothing."""
+    """A single Redis without persistence or replication."""
 
     name = "redis"
     options: ClassVar[tuple[str, ...]] = ("--appendonly", "no")
@@ -246,14 +244,14 @@ class RedisAlone(LoadedSystem):
 
 
 class RedisSynced(RedisAlone):
-    """One Redis that syncs its append-only file at every write: replicates nothing, loses nothing with a process."""
+    """A single Redis that fsyncs its append-only file on every write."""
 
     name = "redis-always"
     options = SYNCED
 
 
 class RedisEverySecond(RedisAlone):
-    """One Redis that syncs its append-only file every second: replicates nothing."""
+    """A single Redis that fsyncs its append-only file every second."""
 
     name = "redis-everysec"
     options = ("--appendonly", "yes", "--appendfsync", "everysec")
@@ -268,7 +266,7 @@ class RedisReplicated(RedisAlone):
 
 
 class RaftKV(LoadedSystem):
-    """Three nodes by ``raftkv dev``, fsync always."""
+    """Three nodes started by ``raftkv dev``, with fsync always."""
 
     name = "raftkv"
     count: ClassVar[int] = 3
@@ -305,14 +303,14 @@ class RaftKV(LoadedSystem):
         return b"\nready" in self._said
 
     def drain(self) -> None:
-        """Take what ``raftkv dev`` printed, so that its pipe never fills."""
+        """Read the output of ``raftkv dev``, so that its pipe never fills."""
         stdout = self.processes[0].stdout
         assert stdout is not None
         while select.select([stdout], [], [], 0)[0] and (data := stdout.read()):
             self._said += data
 
     def leader(self) -> int:
-        """Place of the node that leads and serves."""
+        """Return the index of the serving leader."""
         return probe.wait_leader([member.client for member in self.members], within_s=READY_WITHIN_S)
 
     @property
@@ -325,7 +323,7 @@ class RaftKV(LoadedSystem):
         return {"leader": [self.pid(leader)], **({"follower": followers} if followers else {})}
 
     def fast_path(self) -> str:
-        """Which form of its hot path the leader runs, if it says so."""
+        """Return the fast path implementation that the leader reports, or an empty string."""
         with Connection(LOOPBACK, self.port, timeout_s=READY_WITHIN_S) as connection:
             info = connection.ask("INFO", "server")
         assert isinstance(info, bytes)
@@ -333,15 +331,14 @@ class RaftKV(LoadedSystem):
         return fields.get("fast_path", "")
 
     def pid(self, place: int) -> int:
-        """Of a node's process."""
         return int(self.members[place].pid_file.read_text())
 
     def kill(self, place: int) -> None:
-        """SIGKILL to a node's process; ``raftkv dev --restart`` starts it again."""
+        """SIGKILL a node. ``raftkv dev --restart`` starts it again."""
         kill_now(self.pid(place))
 
     def heal(self) -> None:
-        """Until every node serves and has applied everything."""
+        """Wait until every node serves and has applied everything."""
 
         def serving() -> bool:
             self.drain()
@@ -351,7 +348,7 @@ class RaftKV(LoadedSystem):
         self.settle()
 
     def settle(self) -> None:
-        """Until every node has applied everything."""
+        """Wait until every node has applied everything."""
 
         def same() -> bool:
             self.drain()
@@ -362,7 +359,9 @@ class RaftKV(LoadedSystem):
         wait_until(same, "all nodes applied the same entries")
 
     def write(self, place: int, timeout_s: float) -> Callable[[bytes], bool]:
-        """A connection's SET: True when it was acknowledged. Raises OSError."""
+        """Connect to a node, and return a function that SETs a key and says whether it was acknowledged. Raises
+        OSError.
+        """
         return _setter(self.members[place].client, timeout_s)
 
     @property
@@ -371,7 +370,7 @@ class RaftKV(LoadedSystem):
 
 
 class RaftKVApart(System):
-    """A node on each host, by ``raftkv server`` with its defaults."""
+    """One ``raftkv server`` per host, with default settings."""
 
     name = "raftkv"
     client_port: ClassVar[int] = 7379
@@ -404,11 +403,11 @@ class RaftKVApart(System):
         ]  # fmt: skip
 
     def leader(self) -> int:
-        """Place of the node that leads and serves."""
+        """Return the index of the serving leader."""
         return probe.wait_leader(self.clients, within_s=READY_WITHIN_S)
 
     def kill(self, place: int) -> None:
-        """SIGKILL to a node."""
+        """SIGKILL a node."""
         kill_now(self.processes[place].pid)
 
     def write(self, place: int, timeout_s: float) -> Callable[[bytes], bool]:
@@ -488,7 +487,7 @@ class Etcd(LoadedSystem):
         return self._post(place, "/v3/maintenance/status", {})
 
     def leader(self) -> int:
-        """Place of the node that leads."""
+        """Return the index of the leader."""
 
         def found() -> tuple[int] | None:
             for place in range(self.nodes):
@@ -516,17 +515,17 @@ class Etcd(LoadedSystem):
         return tools.etcd(endpoint, op, clients=clients, seconds=seconds, keys=keys)
 
     def prepare_reads(self, keys: int) -> None:
-        """Write every key once, and start all nodes on their data: reads do not pay for the writes before them."""
+        """Write every key once, then restart all nodes, so that reads do not pay for the preceding writes."""
         self.load("fill", clients=1000, seconds=FILL_WITHIN_S, keys=keys)
         self.stop_all()
         self.start_nodes()
 
     def kill(self, place: int) -> None:
-        """SIGKILL to a node."""
+        """SIGKILL a node."""
         kill_now(self.processes[place].pid)
 
     def write(self, place: int, timeout_s: float) -> Callable[[bytes], bool]:
-        """A connection's put, through etcd's JSON gateway: True when it was acknowledged. Raises OSError."""
+        """Like :meth:`RaftKV.write`, with a put through etcd's JSON gateway."""
         connection = http.client.HTTPConnection(self.hosts[place].client, self.client_ports[place], timeout=timeout_s)
         connection.connect()
 

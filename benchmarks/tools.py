@@ -1,4 +1,4 @@
-"""The load generators: building them, running them, reading what they print."""
+"""Builds and runs the load generators, and parses their output."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ HERE: Final = Path(__file__).parent
 BUILD: Final = HERE / ".build"
 VALUE_BYTES: Final = 64
 SLACK_S: Final = 60.0
-"""A generator that is not done so long after its time is stuck."""
+"""A generator that overruns its duration by this much is considered stuck."""
 
 _ETCDBENCH: Final = re.compile(
     r"n=(?P<commands>\d+) (?P<rps>[\d.]+)/s p50=(?P<p50>[\d.]+) p99=(?P<p99>[\d.]+) ms errs=(?P<errors>\d+)"
 )
 _REFUSED: Final = "Error from server: "
-"""What redis-benchmark says before it ends at an error reply."""
+"""The prefix that redis-benchmark prints before it exits on an error reply."""
 
 
 class BenchError(Exception):
-    """Something that a benchmark needs did not work; the message says what."""
+    """A benchmark could not run. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,14 +38,14 @@ class Sample:
     p99_ms: float
     errors: int
     commands: int
-    """That were answered."""
+    """The number of commands that got a reply."""
     error: str = ""
     """The first error reply."""
     processor_us: Mapping[str, tuple[float, float]] = field(default_factory=dict)
-    """``leader`` and ``follower`` to what a command cost such a process: user and system time."""
+    """The (user, system) CPU time per command for each role (``leader``, ``follower``)."""
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return the sample in a JSON-serializable form."""
         return asdict(self)
 
 
@@ -72,7 +72,7 @@ def _stale(made: Path, source: Path) -> bool:
 
 
 class CommandError(BenchError):
-    """A command ended with another exit code than 0."""
+    """A command exited with a non-zero code."""
 
     def __init__(self, words: list[str], code: int, stderr: str) -> None:
         super().__init__(f"{' '.join(words)}: exit code {code}: {stderr.strip()[-500:]}")
@@ -80,7 +80,9 @@ class CommandError(BenchError):
 
 
 def run(command: Sequence[str | Path], *, env: dict[str, str] | None = None, timeout_s: float = 600.0) -> str:
-    """Standard output of a command. Raises CommandError when it fails, BenchError when it cannot run or end."""
+    """Return a command's standard output. Raises CommandError if it fails, or BenchError if it cannot start or times
+    out.
+    """
     words = [str(word) for word in command]
     try:
         done = subprocess.run(
@@ -96,11 +98,11 @@ def run(command: Sequence[str | Path], *, env: dict[str, str] | None = None, tim
 def resp(
     port: int, mode: str, *, clients: int, pipeline: int = 1, seconds: float, keys: int, wait_ms: int = 1000, first: str = ""
 ) -> Sample:  # fmt: skip
-    """Loadgen for ``seconds`` (``fill``: until each key is written, within that time).
+    """Run loadgen for ``seconds`` (``fill``: until each key is written, within that time).
 
-    ``first`` is a command that each connection begins with and that must be answered OK.
+    ``first`` is a command that each connection sends first, and that must return OK.
 
-    Raises BenchError when it fails or any reply is missing; error replies are counted in the sample.
+    Raises BenchError if loadgen fails or a reply is missing. Error replies are counted in the sample.
     """
     out = run(
         [
@@ -122,7 +124,7 @@ def resp(
 def redis_benchmark(
     port: int, words: Sequence[str], *, clients: int, pipeline: int, requests: int, random: int
 ) -> Sample:
-    """One test of redis-benchmark, which ends at the first error reply: then the sample has that and no rate."""
+    """Run one redis-benchmark test. It stops at the first error reply; the sample then has that error and no rate."""
     command = [
         "redis-benchmark", "-p", str(port), "-c", str(clients), "-P", str(pipeline), "-n", str(requests),
         "-r", str(random), "--csv", *words,
@@ -138,7 +140,7 @@ def redis_benchmark(
 
 
 def etcd(endpoint: str, op: str, *, clients: int, seconds: float, keys: int) -> Sample:
-    """Etcdbench against one endpoint for ``seconds`` (``fill``: until each key is written)."""
+    """Run etcdbench against one endpoint for ``seconds`` (``fill``: until each key is written)."""
     limit = [] if op == "fill" else ["-T", str(seconds)]
     out = run(
         [

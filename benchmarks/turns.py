@@ -1,5 +1,7 @@
-"""Loads that take turns. A shared machine changes its speed by a fifth from one second to the next: only what alternates
-faster than that can be compared within a few percent.
+"""Runs loads in short alternating turns.
+
+The speed of a shared machine varies by a fifth from one second to the next. Loads can be compared to within a few
+percent only if they alternate faster than that.
 """
 
 from __future__ import annotations
@@ -21,11 +23,11 @@ from raftkv.cli.topology import LOOPBACK
 
 TURN_S: Final = 0.1
 WARMING_COMMANDS: Final = 20_000
-"""Not measured: the handshakes are among them."""
+"""The number of unmeasured warm-up commands, which include the handshakes."""
 
 
 def ask(port: int, *words: str | int) -> object:
-    """The reply; an error is raised as BenchError."""
+    """Send a command and return its reply. An error reply raises BenchError."""
     with Connection(LOOPBACK, port, timeout_s=READY_WITHIN_S) as connection:
         try:
             return connection.ask(*words)
@@ -34,7 +36,7 @@ def ask(port: int, *words: str | int) -> object:
 
 
 def figure(system: LoadedSystem, section: str, name: str) -> int:
-    """Of the leader's INFO."""
+    """Return a numeric field of the leader's INFO."""
     found = re.search(rf"{name}:(\d+)", repr(ask(system.port, "INFO", section)))
     if found is None:
         raise BenchError(f"INFO {section} has no {name}")
@@ -43,13 +45,13 @@ def figure(system: LoadedSystem, section: str, name: str) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """A redis-benchmark that stands still between its turns, and keeps its connections."""
+    """A redis-benchmark process that is suspended between its turns and keeps its connections."""
 
     system: LoadedSystem
     generator: subprocess.Popen[str]
 
     def commands(self) -> int:
-        """That the system has run so far. Raises BenchError after an error reply, at which the generator ends."""
+        """Return how many commands the system has run. Raises BenchError if the generator exited on an error reply."""
         if self.generator.poll() is not None:
             raise BenchError(f"redis-benchmark has ended: {self.generator.communicate()[1].strip()}")
         return figure(self.system, "stats", "total_commands_processed")
@@ -62,7 +64,7 @@ class Load:
 
 @contextmanager
 def loading(system: LoadedSystem, words: Sequence[str]) -> Iterator[Load]:
-    """A load that is ready for its first turn. ``words`` are redis-benchmark's."""
+    """Start and warm up a load, ready for its first turn. ``args`` are passed to redis-benchmark."""
     command = ["redis-benchmark", "-p", str(system.port), "-n", str(10**9), "--csv", *words]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as generator:
         try:
@@ -76,8 +78,9 @@ def loading(system: LoadedSystem, words: Sequence[str]) -> Iterator[Load]:
 
 
 def in_turns(loads: Sequence[Load], seconds: float) -> list[dict[str, float]]:
-    """Let each run for so long. Microseconds of processor time for a command, of all processes of each role, with what
-    they have put off until the others' turns.
+    """Run each load for ``seconds`` in total. Return the CPU microseconds per command, summed over each role.
+
+    This includes work that a system defers until the other loads' turns.
     """
     roles = [one.system.roles() for one in loads]
     before = [one.commands() for one in loads]
@@ -87,7 +90,7 @@ def in_turns(loads: Sequence[Load], seconds: float) -> list[dict[str, float]]:
             one.take_turn()
     costs = [meter.cost(one.commands() - was) for one, meter, was in zip(loads, meters, before, strict=True)]
     if roles != [one.system.roles() for one in loads]:
-        raise BenchError("another node leads than before, so this says nothing")
+        raise BenchError("the leader changed, so the measurement is invalid")
     return [
         {role: sum(cost[role]) * len(pids) for role, pids in one.items()}
         for one, cost in zip(roles, costs, strict=True)

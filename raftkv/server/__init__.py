@@ -1,1 +1,1 @@
-"""The server: connections, dispatch, forwarding, HTTP, and the root where everything is put together."""
+"""The server: client connections, command dispatch, write forwarding, HTTP, and the composition root."""

@@ -1,4 +1,4 @@
-"""What a server command may see: the client that called it, and the node it runs on."""
+"""The context of a server command: the calling client and the node that it runs on."""
 
 from __future__ import annotations
 
@@ -30,28 +30,28 @@ if TYPE_CHECKING:
 
 
 class Node(Protocol):
-    """The running node, as server commands, HTTP and metrics see it."""
+    """The interface of the running node for server commands, HTTP and metrics."""
 
     settings: Settings
     clock: Clock
 
     @property
     def replicator(self) -> Replicator:
-        """How writes are ordered and reads are made linearizable."""
+        """The consensus layer, which orders writes and makes reads linearizable."""
         ...
 
     machine: StateMachine
     clients: ClientRegistry
     guard: Guard
-    """Who may do what."""
+    """Authentication and ACL checks."""
     registrar: Registrar
-    """Changes that."""
+    """Replicates ACL changes."""
     metrics: Metrics
     slowlog: Slowlog
     account: Accounting
-    """What commands cost, and who watches them."""
+    """Command statistics, key sampling and MONITOR."""
     survey: Survey
-    """Which keys the clients of all members use."""
+    """Key access analytics across all members."""
     started: float
     """Clock.monotonic() at start."""
     run_id: str
@@ -61,13 +61,13 @@ class Node(Protocol):
     integrity: Integrity
     """Digest comparisons, state repair and bad values."""
     forwarder: Forwarder
-    """Brings writes to the leader."""
+    """Forwards writes to the leader."""
     calls: PeerCalls
-    """What this node asks of others, besides writes."""
+    """Requests to peers other than forwarded writes."""
 
     @property
     def waiters(self) -> Waiters:
-        """Clients of this node that wait for an element."""
+        """This node's clients that are blocked in a blocking command."""
         ...
 
     @property
@@ -76,36 +76,34 @@ class Node(Protocol):
         ...
 
     memory: Budget
-    """What the data takes, and may take."""
+    """Memory usage and the ``maxmemory`` limit."""
     backups: Backups
     """Snapshots that are being read by backups."""
     archiver: Archiver | None
     """None when the node archives nothing."""
     replicas: Replicas
-    """Redis servers that copy this node."""
+    """Redis replicas that replicate from this node."""
     pubsub: PubSub
-    """Who listens to which channels."""
+    """Pub/sub subscriptions and delivery."""
     feed: Feed
-    """Who is told of each change to which keys."""
+    """RAFT.WATCH subscriptions to key changes."""
     tracking: Tracking
-    """Who is told when what he has read changes."""
+    """Invalidation for client-side caching."""
     partings: Partings
-    """Who has prepared for his removal."""
+    """Drains members before they are removed."""
     eventual: EventualDatabases | None
-    """None where no database is eventual, and none shall be."""
+    """None if no eventual database exists or is configured."""
     tls: NodeTls
-    """Its certificates, as they are now."""
+    """The node's current TLS certificates."""
     recovery: Progress
-    """How far the start is, or how long it took."""
+    """Startup recovery progress, or its duration once complete."""
 
     def client_address(self, node_id: str) -> str:
-        """host:port where clients reach a member (this node too); empty while unknown."""
+        """Return the client-facing host:port of a member (this node included), or an empty string if unknown."""
         ...
 
     def order_alarm(self, words: Argv, done: Applied) -> None:
-        """Have an ALARM group (:mod:`raftkv.machine.alarms`) committed, from any node; ``done``
-        gets what it changed.
-        """
+        """Commit an ALARM group (:mod:`raftkv.machine.alarms`) from any node. ``done`` receives what it changed."""
         ...
 
     def pause_clients(self, until: float, *, writes_only: bool) -> None:
@@ -113,19 +111,19 @@ class Node(Protocol):
         ...
 
     def cut_off(self, peers: set[str], ms: int) -> None:
-        """FAULT: have no link to these members, for so long (0: until told otherwise)."""
+        """FAULT: drop the links to these members for ``ms`` milliseconds (0: until the next call)."""
         ...
 
     def change_settings(self, settings: Settings) -> None:
-        """CONFIG SET: use ``settings``, already checked, from now on (``node.settings`` is it afterwards)."""
+        """CONFIG SET: apply the already validated ``settings``, which become ``node.settings``."""
         ...
 
     def statistics(self) -> Statistics:
-        """A picture of the counters."""
+        """Return a snapshot of the counters."""
         ...
 
     def metrics_text(self) -> str:
-        """What ``/metrics`` answers."""
+        """Return the body of ``/metrics``."""
         ...
 
     def reset_statistics(self) -> None:
@@ -144,20 +142,20 @@ class ServerContext:
     node: Node
     client: Client
     may_block: bool = True
-    """False inside a transaction, and when the client has closed its half: what would wait answers at once."""
+    """False inside a transaction and after a half-close. Commands that would block then reply immediately."""
 
     def run(self, command: Command, argv: Argv) -> Any:
-        """The reply to a command of the server, or what gives it later; the audit trail hears of it."""
+        """Run a server command and record it in the audit log. Return its reply, or an awaitable of the reply."""
         return self.node.guard.trail.run(self.client, command, argv, lambda: command.function(self, argv))
 
     def numbered(self, database: bytes) -> bytes:
-        """The number of a database that is called by its name; anything else as it is."""
+        """Translate a database name to its number. Return any other value unchanged."""
         number = self.node.settings.databases.get(database.decode(errors="replace"))
         return database if number is None else b"%d" % number
 
 
 def databases_of(node: Node) -> list[Database]:
-    """All sixteen, each where it is."""
+    """Return all sixteen databases, with each eventual database represented by its CRDT view."""
     found = list(node.machine.keyspace.databases)
     if node.eventual is not None:
         for number, view in node.eventual.store.views.items():

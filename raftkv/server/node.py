@@ -1,4 +1,4 @@
-"""The composition root: one server node, made of its settings and what its disk holds."""
+"""The composition root: builds a server node from its settings and its recovered disk state."""
 
 from __future__ import annotations
 
@@ -70,16 +70,16 @@ if TYPE_CHECKING:
     from raftkv.store.keyspace import Database
 
 HOUSEKEEPING_S: Final = 0.1
-"""How often time-outs, held writes, due keys and idle clients are looked at."""
+"""The interval between checks of timeouts, held writes, expired keys and idle clients."""
 _DEFAULTS: Final = Settings()
 DEFAULT_SIZES: Final = (_DEFAULTS.proto_max_bulk_len, _DEFAULTS.client_output_buffer_limit)
-"""With the defaults 512 MiB can be written at once, but only 256 MiB be read. No warning says so: nobody chose it."""
+"""The defaults allow writing 512 MiB at once but reading only 256 MiB. Only non-default limits cause a warning."""
 DRAIN_S: Final = 2.0
 """How long a stopping leader tries to hand leadership over."""
 
 
 class ServerNode:
-    """Everything that one process holds. Implements :class:`raftkv.server.connections.host.Host`."""
+    """All components of one server process. Implements :class:`raftkv.server.connections.host.Host`."""
 
     def __init__(
         self,
@@ -95,7 +95,7 @@ class ServerNode:
         beginning: Beginning,
         tls: NodeTls,
     ) -> None:
-        """``disk`` is the node's to close from now on; ``recovery`` is in its last phase, which ends here."""
+        """The node takes ownership of ``disk``. ``recovery`` is in its last phase, which the node completes."""
         self.settings = settings
         self.clock = clock
         self.log = logs.get_logger("raftkv.server")
@@ -112,7 +112,7 @@ class ServerNode:
         self._housekeeper: asyncio.TimerHandle | None = None
         self._healing: asyncio.TimerHandle | None = None
         self._led = ""
-        """Where clients reached the last leader."""
+        """The client address of the last known leader."""
 
         self.machine = machine = disk.machine
         self._time = LeaderTime(clock, lambda: machine.stamp_ms)
@@ -151,7 +151,7 @@ class ServerNode:
         self._hear()
 
     def _make_messengers(self) -> None:
-        """All that tells clients what other clients do."""
+        """Create the components that notify clients: pub/sub, keyspace notifications, tracking and watches."""
         raft, machine, loop = self.raft, self.machine, self._loop
         others, born_ms = Others(raft, lambda: raft.links.info, loop.call_later), self.clock.wall_ms()
         self.pubsub = PubSub(
@@ -166,7 +166,7 @@ class ServerNode:
         self.feed = Feed(raft, machine, past, lambda: self.settings, self.clock.monotonic)
 
     def _make_copiers(self) -> None:
-        """All that makes copies of the data."""
+        """Create the components that copy the data: snapshots, backups, Redis replicas and the archiver."""
         settings, raft, machine, clock, loop = self.settings, self.raft, self.machine, self.clock, self._loop
         begun_s = int(clock.wall_ms() / 1000 - (clock.monotonic() - self.started))
         self.saves = Saves(raft, clock, begun_s)
@@ -183,7 +183,7 @@ class ServerNode:
         )
 
     def _hear(self) -> None:
-        """Of what happens in the layers below."""
+        """Register this node's callbacks with the state machine and the consensus layer."""
         raft, machine, metrics = self.raft, self.machine, self.metrics
         machine.on_modes = self._on_modes
         machine.publish = self.pubsub.published_here
@@ -207,9 +207,11 @@ class ServerNode:
         raft.on_snapshot += [self._on_snapshot, self.integrity.on_snapshot]
         raft.on_received.append(self.saves.received)
 
-    # ------------------------------------------------------------ life
+    # ------------------------------------------------------------ lifecycle
     async def start(self, door: Door, http: HttpServer) -> None:
-        """Join the others, and serve at ``door`` and ``http``. Raises OSError when the peers' address is taken."""
+        """Connect to the peers and start serving ``listener`` and ``http``. Raises OSError if the peer address is in
+        use.
+        """
         settings = self.settings
         containment.enable(self.raft.halt)
         self.raft.on_link = [contain("peer")(one) for one in self.raft.on_link]  # the replica calls them
@@ -227,11 +229,11 @@ class ServerNode:
             peers=settings.peer_listen, http=settings.http_listen, version=__version__, fast_path=fast.FORM,
         )  # fmt: skip
         if settings.insecure:
-            self.log.warning("running with insecure=true: anybody who reaches this port can read and write everything")
+            self.log.warning("running with insecure=true: anyone who can reach this port can read and write everything")
         self._warn_of_unreadable()
 
     async def stop(self) -> None:
-        """Hand leadership over, close clients, make everything durable. The door is closed already."""
+        """Transfer leadership, close clients and make everything durable. The listener must already be closed."""
         if self._housekeeper is not None:
             self._housekeeper.cancel()
         self._care.watch.stop()
@@ -269,7 +271,7 @@ class ServerNode:
 
     @property
     def disk_failed(self) -> asyncio.Event:
-        """Set once the log cannot be written any more: this process has to end."""
+        """Set once the log can no longer be written, which means that the process must exit."""
         return self._care.failed
 
     def _housekeep(self) -> None:
@@ -307,7 +309,7 @@ class ServerNode:
         if limit_s:
             for client in self.clients:
                 if client.expects:
-                    client.seat.last_interaction = now  # its time begins with the answer
+                    client.seat.last_interaction = now  # idle time starts with the reply
                 elif now - client.seat.last_interaction > limit_s:
                     self.metrics.idle_clients_closed += 1
                     client.close()
@@ -337,7 +339,7 @@ class ServerNode:
         return {} if self.eventual is None else self.eventual.store.views
 
     def _on_modes(self) -> None:
-        """The cluster has agreed on more of them; this node may not have been told of any."""
+        """Open the databases that the cluster has just made eventual, even if this node's settings list none."""
         new = {one for one in self.machine.eventual if self.eventual is None or one not in self.eventual}
         if self.eventual is None:
             from raftkv.server.eventual import open_saved
@@ -347,13 +349,13 @@ class ServerNode:
         self.eventual.open()
         for client in self.clients:
             if client.db in new:
-                client.close()  # it comes again, by the way that is right now
+                client.close()  # it reconnects and gets the eventual path
 
     # ------------------------------------------------------------ events
     def on_loop_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """A callback raised outside every boundary. It may have owed any client a reply, so waiting clients are closed."""
         error = context.get("exception")
-        if isinstance(error, OSError | None):  # a connection that broke in a way of its own
+        if isinstance(error, OSError | None):  # an unusual connection failure
             self.log.warning("event loop", message=str(context.get("message")), error=repr(error))
             return
         containment.handle("callback", error)
@@ -393,7 +395,7 @@ class ServerNode:
             self.forwarder.take_back(self._proposer.take_back())
         self._loop.call_soon(self.forwarder.retry)
         if not leader:
-            self.tracking.replaced()  # whatever changes now, this node may hear of much later
+            self.tracking.replaced()  # a partitioned node may learn of changes much later
         address = self.client_address(leader)
         if address and address != self._led:
             if self._led:
@@ -427,7 +429,7 @@ class ServerNode:
         if self.raft.is_leader and not self.integrity.unresolved:  # older nodes halt on a digest that may be wrong
             self._proposer.add(GroupTicket(digest_group(index, digest), [], 2, _forget))
 
-    # ------------------------------------------------------------ what commands see
+    # ------------------------------------------------------------ Node interface
     @property
     def replicator(self) -> RaftNode:
         return self.raft
@@ -455,7 +457,7 @@ class ServerNode:
     def cut_off(self, peers: set[str], ms: int) -> None:
         if self._healing is not None:
             self._healing.cancel()
-        self.log.warning("cut off by command from", peers=",".join(sorted(peers)) or "nobody", ms=ms)
+        self.log.warning("fault injection: partitioned from", peers=",".join(sorted(peers)) or "nobody", ms=ms)
         self.raft.links.sever(peers)
         self._healing = self._loop.call_later(ms / 1000, self.cut_off, set(), 0) if ms else None
 
@@ -480,7 +482,7 @@ class ServerNode:
             self._warn_of_unreadable()
 
     def _limit_clients(self, wanted: int) -> int:
-        """Clients allowed at once: ``maxclients``, or what the limit of open files leaves for them."""
+        """Return the client limit: ``maxclients``, or fewer if the open file limit requires it."""
         for_api = self.settings.api_max_connections if self.settings.api_listen else 0
         possible = max(1, clients_possible(wanted + for_api) - for_api)
         if possible < wanted:
@@ -488,7 +490,7 @@ class ServerNode:
         return possible
 
     def _warn_of_unreadable(self) -> None:
-        """Somebody chose limits with which a value can be written and not be read in one reply."""
+        """Warn if the configured limits allow writing a value that is too large to read in one reply."""
         settings = self.settings
         sizes = (settings.proto_max_bulk_len, settings.client_output_buffer_limit)
         if sizes[0] > sizes[1] and sizes != DEFAULT_SIZES:

@@ -1,4 +1,4 @@
-"""This node's replica, made of its settings and what its disk holds."""
+"""Builds this node's Raft replica from its settings and its recovered disk state."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftkv.server.telemetry import logs
 
 
 def make_replica(settings: Settings, directory: DataDirectory, clock: Clock, disk: Disk, boot_id: str) -> RaftNode:
-    """Not started yet. ``boot_id`` is new at every start of the process."""
+    """Create the replica without starting it. ``boot_id`` is unique to each start of the process."""
     store, report = disk.store, logs.get_logger("raftkv.consensus")
     writer = ForkedWriter(
         lambda index, term, extra: store.begin(SnapshotMeta(index, term, extra), settings.snapshot_level),

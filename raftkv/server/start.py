@@ -1,7 +1,8 @@
-"""From settings to a node that serves, and to its end: what one process does.
+"""The lifecycle of a server process, from settings to shutdown.
 
-HTTP and the clients' port listen first, because recovery may take a while and somebody will ask. Then log and snapshot
-are read (:mod:`raftkv.server.disk.opening`) on a thread, the node is made of them, and the ports are handed to it.
+The HTTP and client ports start listening first, because recovery can be slow and clients need to see its progress. The
+log and snapshot are then loaded on a thread (:mod:`raftkv.server.disk.opening`), the node is built from them, and the
+ports are handed over to it.
 """
 
 from __future__ import annotations
@@ -40,19 +41,20 @@ if TYPE_CHECKING:
 EXIT_STOPPED: Final = 0
 EXIT_REFUSED: Final = 2
 GC_GENERATIONS: Final = (50_000, 1, 350)
-"""Full collections are rare: the state holds no cycles, and one over a million objects stops the node. The middle
-generation is kept small for the same reason."""
+"""Full collections are made rare: the state has no cycles, and collecting a million objects stalls the node. The middle
+generation is kept small for the same reason.
+"""
 
 
 def run(settings: Settings) -> int:
-    """Run a node until SIGTERM, SIGINT or its disk fails.
+    """Run a node until SIGTERM, SIGINT or a disk failure.
 
-    Returns the exit code; a refused start is said on standard error.
+    Return the exit code. If the node cannot start, the reason is written to standard error.
     """
     _open_logfile(settings)
     logs.configure(settings.loglevel, settings.logformat, secrets=(settings.requirepass, settings.peer_secret))
     gc.set_threshold(*GC_GENERATIONS)
-    sys.setswitchinterval(0.0001)  # the log's thread must not wait 5 ms for the interpreter when its fsync is done
+    sys.setswitchinterval(0.0001)  # the log thread must not wait 5 ms for the GIL after its fsync
     try:
         directory = DataDirectory.open(
             str(settings.data_dir), node_id=settings.node_id, cluster_id=settings.cluster_id,
@@ -97,7 +99,7 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
     tls = NodeTls(settings, logs.get_logger("raftkv.tls"), clock.monotonic)
     door = Door(settings, clients, metrics, progress, guard, tls.port("clients"))
     http = HttpServer(settings.http_listen, tls.port("http"))
-    # Its TLS is the clients': where they need a certificate, there must be no way to the data without one.
+    # The API shares the client port's TLS settings, so it cannot be used to bypass client certificates.
     api_server = HttpServer(
         settings.api_listen, tls.port("clients"), name="api", connections_max=settings.api_max_connections
     )
@@ -139,7 +141,7 @@ async def _start_api(settings: Settings, server: HttpServer) -> Api | None:
 def _open(
     settings: Settings, directory: DataDirectory, clock: Clock, metrics: Metrics, progress: Progress
 ) -> tuple[Disk, Saved | None]:
-    """What the disk holds of linearizable and of eventual databases."""
+    """Load the stored state of the linearizable and the eventual databases."""
     disk = open_disk(settings, directory, clock, metrics, progress)
     if not (settings.eventual or disk.machine.eventual or Path(directory.path, "eventual-log").exists()):
         return disk, None
@@ -160,7 +162,7 @@ async def _recover(
     progress: Progress,
     stop: asyncio.Event,
 ) -> tuple[Disk, Saved | None] | None:
-    """:func:`_open` on a thread; None when ``stop`` came first."""
+    """Run :func:`_open` on a thread. Return None if ``stop`` is set first."""
     loop = asyncio.get_running_loop()
     stopped = asyncio.create_task(stop.wait())
     with ThreadPoolExecutor(1, "recovery") as thread:
@@ -182,7 +184,7 @@ async def _recover(
 
 
 async def _run_node(node: ServerNode, door: Door, http: HttpServer, api: Api | None, stop: asyncio.Event) -> int:
-    """Until ``stop``, or the end of its disk; the exit code."""
+    """Serve until ``stop`` is set or the disk fails, and return the exit code."""
     asyncio.get_running_loop().set_exception_handler(node.on_loop_error)
     try:
         await node.start(door, http)

@@ -1,8 +1,8 @@
-"""Client-side caching: a client that keeps what it has read is told when that changes.
+"""Client-side caching: sends invalidation messages when keys that a client has read change.
 
-Each node tells its own clients, from the log that it applies: what a client has read here is registered in the same turn of
-the event loop, so no change can slip through between. Where that cannot be known, a client is told to forget too much
-rather than too little: all keys, when this node loses its leader; at once, what a transaction that writes has read.
+Each node notifies its own clients as it applies the log. A local read is registered in the same event loop iteration in
+which it runs, so no change can slip in between. When that cannot be guaranteed, the node invalidates too much rather
+than too little: all keys when it loses its leader, and the keys read by a writing transaction immediately.
 
 Source: https://redis.io/docs/latest/develop/reference/client-side-caching/
 """
@@ -19,37 +19,37 @@ from raftkv.server.clients import CHANNEL, Caching, Client, ClientRegistry
 from raftkv.server.telemetry import contain, containment
 
 INVALIDATE: Final = b"__redis__:invalidate"
-"""The channel on which a connection of RESP2 hears what another one shall forget."""
+"""The channel on which a RESP2 connection receives redirected invalidation messages."""
 KEYS_MAX: Final = 1_000_000
-"""Keys that are remembered for clients; for one more, whoever has read the oldest is told to forget it."""
+"""Maximum tracked keys. Beyond this, the oldest key is invalidated for its readers."""
 TOLD_MAX: Final = 10_000
-"""A client that would have to forget more than so many keys at once is told to forget all."""
+"""A client with more pending invalidations than this is told to flush its whole cache."""
 
 
 class Changes(Protocol):
-    """Tells of every key that the log changes, while somebody listens."""
+    """Reports every key that the log changes to the registered listeners."""
 
     def listen(self, listener: Any, *, wanted: bool) -> None: ...
 
 
 class Tracking:
-    """Of one node."""
+    """A node's tracking table for client-side caching."""
 
     def __init__(self, changes: Changes, clients: ClientRegistry, soon: Callable[[Callable[[], None]], object]) -> None:
         self._changes = changes
         self._registry = clients
         self._soon = soon
         self.clients: dict[int, Client] = {}
-        """Those who track."""
+        """The clients with tracking enabled."""
         self._readers: dict[bytes, dict[int, None]] = {}
-        """Clients that have read a key, which stands here in the order of its first reading."""
+        """The clients that have read each key. Keys are ordered by their first read."""
         self._broadcast: dict[int, tuple[bytes, ...]] = {}
         self._pending: dict[int, dict[bytes, None] | None] = {}
-        """What each client is to forget at the end of this turn; None: everything."""
+        """The keys to invalidate for each client at the end of this loop iteration; None means all keys."""
 
-    # ------------------------------------------------------------ who
+    # ------------------------------------------------------------ registration
     def start(self, client: Client, options: Caching) -> None:
-        """Switch it on, or add prefixes. Raises CommandError where that contradicts how it is on already."""
+        """Enable tracking, or add prefixes. Raises CommandError if the options conflict with the current mode."""
         if client.tracking is not None:
             _check_change(client.tracking, options)
             options.prefixes = [*client.tracking.prefixes, *options.prefixes]
@@ -62,7 +62,7 @@ class Tracking:
         self._changes.listen(self, wanted=True)
 
     def stop(self, client: Client) -> None:
-        """It is off, or the client is gone. What it has read is forgotten when it changes."""
+        """Disable tracking for a client. Its table entries are removed lazily, as the keys change."""
         client.tracking = None
         for mine in (self.clients, self._broadcast, self._pending):
             mine.pop(client.id, None)
@@ -70,22 +70,22 @@ class Tracking:
             self._readers.clear()
             self._changes.listen(self, wanted=False)
 
-    # ------------------------------------------------------------ what they read
+    # ------------------------------------------------------------ reads
     def read(self, client: Client, keys: Iterable[bytes]) -> None:
-        """``client`` has just read these on the state of this node, and will keep them."""
+        """Track keys that ``client`` has just read from this node's state."""
         for key in keys:
             self._readers.setdefault(key, {})[client.id] = None
         while len(self._readers) > KEYS_MAX:
             self.changed(0, next(iter(self._readers)))
 
     def read_elsewhere(self, client: Client, keys: Iterable[bytes]) -> None:
-        """The same, but changes to what it has read may have passed already."""
+        """Invalidate keys immediately, because they may already have changed since the client read them."""
         for key in keys:
             self._forget(client.id, key)
 
-    # ------------------------------------------------------------ what changes
+    # ------------------------------------------------------------ invalidation
     def changed(self, _database: int, key: bytes) -> None:
-        """An entry of the log has changed ``key``. Databases are not told apart, as in Redis."""
+        """Invalidate a key that a log entry has changed. As in Redis, the database is ignored."""
         try:
             for client in self._readers.pop(key, ()):
                 self._forget(client, key)
@@ -97,7 +97,7 @@ class Tracking:
             self.replaced()
 
     def replaced(self) -> None:
-        """All data is another, or this node does not hear of changes any more."""
+        """Invalidate everything, because the whole state was replaced or this node may be missing changes."""
         self._readers.clear()
         for client in self.clients:
             with contain("listener", self.clients[client].close):
@@ -136,20 +136,20 @@ class Tracking:
         elif redirect and INVALIDATE in target.listens(CHANNEL):
             target.push(encode(Push([b"message", INVALIDATE, keys]), 2))
 
-    # ------------------------------------------------------------ figures
+    # ------------------------------------------------------------ statistics
     @property
     def keys(self) -> int:
-        """Keys that somebody has read and keeps."""
+        """The number of tracked keys."""
         return len(self._readers)
 
     @property
     def items(self) -> int:
-        """The same, counted for each client."""
+        """The number of tracked (key, client) pairs."""
         return sum(map(len, self._readers.values()))
 
     @property
     def prefixes(self) -> int:
-        """Prefixes that somebody wants to hear of."""
+        """The number of distinct broadcast prefixes."""
         return len({prefix for prefixes in self._broadcast.values() for prefix in prefixes})
 
 

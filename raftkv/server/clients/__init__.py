@@ -1,4 +1,4 @@
-"""Who is connected, what they asked, how fresh they want to read, and what it cost."""
+"""Per-client state: the client registry, pending requests, read consistency levels and command statistics."""
 
 from raftkv.server.clients.accounting import Accounting
 from raftkv.server.clients.awaiting import completed

@@ -1,4 +1,4 @@
-"""What commands cost and how they ended: command statistics, slow log, hits and misses, samples of keys."""
+"""Records finished commands: command statistics, slow log, MONITOR output, keyspace hits and misses, key samples."""
 
 from __future__ import annotations
 
@@ -23,12 +23,15 @@ from raftkv.server.telemetry import CommandStat, Metrics, Slowlog, contain
 from raftkv.store.keyspace import DATABASES
 
 SLOW_NOTED_MAX: Final = 8
-"""Tickets that one slow entry or read round leaves in the slow log: what made one of them slow made all slow."""
+"""Maximum slow log records per log entry or read round. Its requests all share one latency, so more add nothing."""
 _DATABASES: Final = frozenset(b"%d" % number for number in range(DATABASES))
 
 
 class Accounting:
-    """Of one node. Called once for each ticket, so that a pipeline of a hundred costs as much as one command."""
+    """Records the commands that a node has served.
+
+    It is called per request rather than per command, so a pipeline of a hundred commands costs as much as one.
+    """
 
     def __init__(self, clock: Clock, metrics: Metrics, slowlog: Slowlog) -> None:
         self._clock = clock
@@ -55,7 +58,7 @@ class Accounting:
 
     @contain("listener")
     def tickets(self, tickets: Sequence[Ticket], started: float) -> None:
-        """Tickets that started together were answered. Those of other nodes' clients are counted there."""
+        """Record finished requests that started together. Forwarded requests are counted on their origin node."""
         seconds = self.monotonic() - started
         counts: dict[bytes, int] = {}
         samples: dict[bytes, Ticket] = {}
@@ -84,7 +87,7 @@ class Accounting:
                     self._slowlog.note(unwrapped(ticket.commands[0]), micros, client.address, client.name, self._wall_s)
 
     def _sample(self, tickets: Sequence[Ticket]) -> None:
-        """Only a pipeline with a pick in it is parsed."""
+        """Offer commands to the key sampler, parsing only the pipelines that contain a sampled command."""
         sampler = self.sampler
         for ticket in tickets:
             if ticket.client is None:
@@ -98,7 +101,7 @@ class Accounting:
 
     @contain("listener")
     def transaction(self, database: int, commands: list[Argv]) -> None:
-        """The data commands of a transaction that began in ``database`` were run."""
+        """Sample the keys of an executed transaction that began in ``database``."""
         start = 0
         for at, argv in enumerate(commands):
             if argv[0].upper() == b"SELECT" and argv[1] in _DATABASES:
@@ -108,7 +111,7 @@ class Accounting:
 
     @contain("listener")
     def singles(self, singles: Singles, started: float) -> None:
-        """Single commands that started together were answered."""
+        """Record a finished batch of unpipelined commands."""
         self._metrics.bytes_out += singles.replied
         seconds = self.monotonic() - started
         for name, count in singles.counts.items():
@@ -133,7 +136,7 @@ class Accounting:
             self.sampler.look(database, parse_commands(rows[at])[0])
 
     def errors(self, failed: Iterable[tuple[Argv, Reply]]) -> None:
-        """Commands and their replies; those that are errors count."""
+        """Count the error replies among the given (command, reply) pairs."""
         for argv, reply in failed:
             if isinstance(reply, RaftKVError):
                 asked = unwrapped(argv)
@@ -142,9 +145,9 @@ class Accounting:
 
     @contain("listener")
     def count(self, command: Command, argv: Argv, started: float, value: Reply, client: Client) -> None:
-        """A stepped command was answered."""
+        """Record a finished command that was executed individually (on the slow path)."""
         seconds = self.monotonic() - started
-        carries = command.name == "RUN" and argv[5].upper() in TABLE  # a session's request counts as what it carries
+        carries = command.name == "RUN" and argv[5].upper() in TABLE  # a session request counts as the command that it wraps
         stat = self._stat(argv[5], argv[5:]) if carries else self._metrics.stat(command)
         stat.observe_many(1, seconds)
         if isinstance(value, RaftKVError):
@@ -160,7 +163,7 @@ class Accounting:
             self._slowlog.note(argv, micros, client.address, client.name, self._wall_s)
 
     def count_rejected(self, argv: Argv) -> None:
-        """A command was refused before it ran."""
+        """Count a command that was rejected before it ran."""
         found = TABLE.get(argv[0].upper())
         if found is not None:
             self._metrics.stat(found).rejected += 1
@@ -171,5 +174,5 @@ class Accounting:
 
 
 def _named(name: bytes, ticket: Ticket) -> Argv:
-    """The first command of that name."""
+    """Return the request's first command with the given name."""
     return next((argv for argv in ticket.commands if argv[0] == name), [name])

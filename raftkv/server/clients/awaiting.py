@@ -1,4 +1,4 @@
-"""From work that calls back to work that is awaited."""
+"""Adapts callback-style operations to ``await``."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from raftkv.errors import RaftKVError
 T = TypeVar("T")
 
 Start = Callable[[Callable[[T, RaftKVError | None], None]], None]
-"""A method of the replicator with everything but its callback filled in."""
+"""A replicator method with every argument bound except its callback."""
 
 
 async def completed(start: Start[T]) -> T:
-    """Call ``start`` with a callback and wait for it; raises the error that the callback gets."""
+    """Call ``start`` with a callback and wait for the result. Raise the error if the callback receives one."""
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
     def done(value: T, error: RaftKVError | None) -> None:
-        # The connection that waited may be gone: its task was cancelled, and nobody reads the outcome.
+        # The future is already cancelled if the waiting connection has closed.
         if future.done():
             return
         if error is not None:

@@ -1,4 +1,4 @@
-"""One client connection, as commands and CLIENT LIST see it."""
+"""The state of a client connection, as seen by commands and CLIENT LIST."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from raftkv.server.clients.consistency import LINEARIZABLE, Consistency
 
 
 class Kind(IntEnum):
-    """Of what a client can subscribe to."""
+    """The type of a pub/sub subscription."""
 
     CHANNEL = 0
     PATTERN = 1
     SHARD = 2
-    """A sharded channel: a name of its own, though a channel may have the same."""
+    """A shard channel. Shard channels have their own namespace, separate from ordinary channels."""
 
 
 CHANNEL: Final = Kind.CHANNEL
@@ -29,42 +29,44 @@ PATTERN: Final = Kind.PATTERN
 SHARD: Final = Kind.SHARD
 _NOTHING: Final[dict[bytes, None]] = {}
 WINDOW_BYTES: Final = 4 * 1024 * 1024
-"""So much may wait to be sent, of what can be made as fast as it is taken."""
+"""Output buffer size above which :meth:`Client.wait_drained` pauses a producer of bulk output."""
 
 
 @dataclass(slots=True)
 class Replica:
-    """What a Redis server, or a tool that plays one, has said with REPLCONF."""
+    """The options that a Redis replica (or a tool acting as one) has announced with REPLCONF."""
 
     port: int = 0
-    """Where it listens."""
+    """The replica's listening port."""
     eof: bool = False
-    """It takes a copy whose length is not announced."""
+    """Whether the replica accepts an RDB transfer delimited by an EOF marker instead of a length."""
     rdb_only: bool = False
-    """It wants the first copy and nothing after it."""
+    """Whether the replica wants only the RDB, without the replication stream."""
     empty: bool = False
-    """It wants functions only, of which there are none here."""
+    """Whether the replica asked for functions only. raftkv has none, so the RDB is empty."""
     offset: int = 0
-    """How much of the stream it has taken."""
+    """The replication offset that the replica has acknowledged."""
 
 
 @dataclass(slots=True)
 class Caching:
-    """How a client has switched client-side caching on (:mod:`raftkv.server.tracking`)."""
+    """A client's CLIENT TRACKING options (see :mod:`raftkv.server.tracking`)."""
 
     redirect: int = 0
-    """The connection that is told; 0: this one."""
+    """The id of the client that receives the invalidation messages; 0 means this client."""
     broadcast: bool = False
-    """Tell of every key with one of the prefixes, read or not."""
+    """BCAST mode: invalidate every key that matches a prefix, whether or not the client has read it."""
     prefixes: list[bytes] = field(default_factory=list)
     opt_in: bool = False
     opt_out: bool = False
     no_loop: bool = False
     caching: bool | None = None
-    """What CLIENT CACHING said of the next command."""
+    """The CLIENT CACHING choice for the next command."""
 
     def wants(self) -> bool:
-        """Whether what the next command reads will be kept; asked once for each."""
+        """Return whether to track the next command's keys. Consumes the CLIENT CACHING choice: call once per
+        command.
+        """
         said, self.caching = self.caching, None
         return not self.broadcast and (said is True if self.opt_in else said is not False)
 
@@ -86,38 +88,38 @@ class Client:
     buffers: Callable[[], tuple[int, int]] = lambda: (0, 0)
     """(bytes in the query buffer, bytes in the output buffer)."""
     push: Callable[[bytes], None] = lambda _: None
-    """Send a message of a channel. A client that leaves too many unread is disconnected."""
+    """Send a pub/sub message. A client that leaves too many unread is disconnected."""
     is_owed: Callable[[], bool] = lambda: False
-    """Whether it has asked something that is not answered yet."""
+    """Return whether the client has a command that has not been replied to yet."""
     seat: Seat = field(default_factory=Seat)
-    """How many commands it has sent, and when; and what reading its socket needs."""
+    """The state shared with the fast path: command count, last activity, and what is needed to read the socket."""
     name: str = ""
     reconsider: Callable[[], None] = lambda: None
-    """What it may do has changed."""
+    """Re-evaluate how the connection dispatches commands, after its permissions have changed."""
     user: str = DEFAULT_NAME
     authenticated: bool = False
     certified: str = ""
-    """The user that its certificate names."""
+    """The user named by the client's TLS certificate."""
     account: User = DEFAULT
     rights: Rights | None = None
-    """None: it may do everything."""
+    """The client's ACL permissions; None means unrestricted."""
     provisional: bool = False
-    """It was let in by a node that may not have known the newest users."""
+    """Whether the client was authenticated while this node's copy of the ACL may have been stale."""
     changes_users: bool = False
-    """It waits for the answer to that."""
+    """Whether the client is waiting for the reply to an ACL change of its own."""
     waits_with: Argv | None = None
-    """The command with which it waits for an element."""
+    """The blocking command that the client is blocked in."""
     watches_with: Argv | None = None
-    """Its last RAFT.WATCH."""
+    """The client's most recent RAFT.WATCH command."""
     proto: int = 2
     db: int = 0
     eventual: bool = False
-    """That database is."""
+    """Whether the selected database is an eventual (CRDT) database."""
     lib_name: str = ""
     lib_ver: str = ""
     no_evict: bool = False
     consistency: Consistency = LINEARIZABLE
-    """READ: how fresh the reads of this connection have to be."""
+    """The read consistency level, set with READ."""
     readonly: bool = False
     """READONLY was sent by a cluster client."""
     asking: bool = False
@@ -125,26 +127,26 @@ class Client:
     """A cluster client: answer MOVED to the leader instead of forwarding (set by CLUSTER SLOTS/SHARDS/NODES)."""
     reply_on: bool = True
     reply_skip: int = 0
-    """CLIENT REPLY SKIP: replies still to be swallowed (this one included)."""
+    """CLIENT REPLY SKIP: the number of replies still to suppress, including the current one."""
     closing: bool = False
     subscriptions: tuple[dict[bytes, None], ...] | None = None
-    """What it listens to, by :class:`Kind`, in the order of subscription; None before the first."""
+    """The client's subscriptions, indexed by :class:`SubscriptionType`, oldest first; None until it subscribes."""
     published_index: int = 0
-    """The log entry of its last transaction that published."""
+    """The log index of the client's last transaction that published a message."""
     tracking: Caching | None = None
-    """It keeps what it reads, and wants to be told when that changes."""
+    """The client-side caching options; None when CLIENT TRACKING is off."""
     monitors: bool = False
-    """It sees what all clients of this node ask."""
+    """Whether the client is in MONITOR mode."""
     debugs: bool = False
-    """It has asked for the debugger, and would not expect a script to write for good."""
+    """Whether the client has sent SCRIPT DEBUG, and so expects the writes of its scripts to be rolled back."""
     follows: bool = False
-    """It is told of changes (RAFT.WATCH)."""
+    """Whether the client receives change events (RAFT.WATCH)."""
     blocked: bool = False
-    """In WAIT or WAITAOF."""
+    """Whether the client is blocked, in WAIT, WAITAOF or a blocking command."""
     replica: Replica | None = None
-    """Said REPLCONF or PSYNC: a Redis server that takes this node for its master."""
+    """Set after REPLCONF or PSYNC: the client is a Redis replica that treats this node as its master."""
     manages: bool = False
-    """Asked for CLUSTER NODES, as redis-cli's cluster manager does before it asks for a copy."""
+    """Whether the client has sent CLUSTER NODES, as redis-cli's cluster manager does before it requests an RDB."""
     transaction: list[Argv] | None = None
     """Queued commands after MULTI; None outside."""
     transaction_failed: bool = False
@@ -153,21 +155,26 @@ class Client:
     """(database, key) to the log index at which the watch was registered."""
 
     def listens(self, kind: Kind) -> dict[bytes, None]:
-        """To these names. Not to be changed."""
+        """Return the subscribed names of the given type. The caller must not modify the result."""
         return _NOTHING if self.subscriptions is None else self.subscriptions[kind]
 
     @property
     def only_listens(self) -> bool:
-        """In RESP2 messages cannot be told from replies: a client with subscriptions may ask for little else."""
+        """Whether the client is in RESP2 subscribed mode, where few commands are allowed because messages look like
+        replies.
+        """
         return self.proto == 2 and self.subscriptions is not None and any(self.subscriptions)
 
     @property
     def expects(self) -> bool:
-        """It is the node's turn to speak: the client's silence is no idleness."""
+        """Whether the client is waiting for output from the server, and so does not count as idle."""
         return self.is_owed() or self.monitors or self.follows or any(self.subscriptions or ())
 
     async def drained(self, monotonic: Callable[[], float], stuck_s: float) -> bool:
-        """Wait until it can take more. False: it is gone, or was closed because it took nothing for so long."""
+        """Wait until the output buffer has drained below WINDOW_BYTES.
+
+        Return False if the client has disconnected, or was closed after reading nothing for ``stuck_s`` seconds.
+        """
         waiting, since = self.buffers()[1], monotonic()
         while waiting > WINDOW_BYTES and not self.closing:
             await asyncio.sleep(0.002)
@@ -179,7 +186,7 @@ class Client:
         return not self.closing
 
     def introduced_as(self, known: Client) -> None:
-        """Take over what ``known`` has said of itself."""
+        """Copy the handshake state (name, user, protocol, database, library) from ``source``."""
         self.name, self.user, self.authenticated = known.name, known.user, known.authenticated
         self.account, self.rights, self.provisional = known.account, known.rights, known.provisional
         self.seat.permit = known.seat.permit

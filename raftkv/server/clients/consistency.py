@@ -1,13 +1,12 @@
-"""How fresh the reads of a connection have to be. What each waits for: :mod:`raftkv.server.reads.gates`.
+"""Read consistency levels. :mod:`raftkv.server.reads.gates` implements the wait that each level needs.
 
-====================  ===================================================================================================
-linearizable          a barrier (ReadIndex): all that was acknowledged anywhere before the read was sent
-bounded *ms*          nothing, if a barrier that completed here began at most so long ago, else a barrier: all that was
-                      acknowledged anywhere more than *ms* before. Exact, because it counts from when the barrier
-                      **began**, on this node's own monotonic clock
-at least *token*      that this node has applied the log up to *token*: all that the connection knew that asked for it
-local                 nothing: some earlier state. On one connection it never goes back
-====================  ===================================================================================================
+- linearizable: waits for a read barrier (ReadIndex). The read sees every write acknowledged before it was sent.
+- bounded *ms*: does not wait if a completed barrier began at most *ms* ago, and otherwise waits for a new barrier. The
+  read sees every write acknowledged more than *ms* earlier. The bound is exact, because it is measured from the
+  **start** of the barrier on this node's own monotonic clock.
+- at least *token*: waits until this node has applied the log up to *token*. The read sees everything that the
+  connection which obtained the token had seen.
+- local: does not wait. The read sees some earlier state, and reads on one connection are monotonic.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ BOUND_MS_MAX: Final = 2**31 - 1
 
 @dataclass(frozen=True, slots=True)
 class Consistency:
-    """One mode. ``number`` is the bound in milliseconds, or the token."""
+    """A consistency level. ``number`` is the staleness bound in milliseconds, or the token."""
 
     mode: Literal["linearizable", "local", "bounded", "at least"] = "linearizable"
     number: int = 0
@@ -38,7 +37,7 @@ LOCAL: Final = Consistency("local")
 
 
 def parse_consistency(words: Argv) -> Consistency:
-    """The arguments of READ. Raises CommandError."""
+    """Parse the arguments of READ. Raises CommandError."""
     match [words[0].upper(), *words[1:]]:
         case [b"LINEARIZABLE"]:
             return LINEARIZABLE
@@ -48,5 +47,5 @@ def parse_consistency(words: Argv) -> Consistency:
             wrong = f"the bound must be a number of milliseconds from 0 to {BOUND_MS_MAX}"
             return Consistency("bounded", parse_int(bound, wrong, low=0, high=BOUND_MS_MAX))
         case [b"AT", least, token] if least.upper() == b"LEAST":
-            return Consistency("at least", parse_int(token, "the token must be what RAFT.TOKEN answered", low=0))
+            return Consistency("at least", parse_int(token, "the token must be a value returned by RAFT.TOKEN", low=0))
     raise CommandError("syntax error, READ takes LINEARIZABLE, LOCAL, BOUNDED milliseconds or AT LEAST token")

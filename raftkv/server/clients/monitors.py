@@ -1,4 +1,4 @@
-"""MONITOR: clients that see what this node's clients ask."""
+"""MONITOR: streams the commands of this node's clients to monitoring clients."""
 
 from __future__ import annotations
 
@@ -14,29 +14,27 @@ from raftkv.server.telemetry import contain, redacted
 
 
 class Monitors:
-    """While there is none, a command costs one look at :attr:`clients`."""
+    """The clients in MONITOR mode. When there are none, a command costs only a check of :attr:`clients`."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.clients: dict[int, Client] = {}
 
     def add(self, client: Client) -> None:
-        """It sees everything from now on."""
         client.monitors = True
         self.clients[client.id] = client
 
     def remove(self, client: Client) -> None:
-        """It is gone, or has enough."""
         client.monitors = False
         self.clients.pop(client.id, None)
 
     def tell(self, client: Client, commands: Iterable[Argv], database: int | None = None) -> None:
-        """``client`` has asked this; ``database`` is where it did, if that is not where it is now."""
+        """Show a client's commands to all monitors. ``database`` defaults to the client's current database."""
         for argv in commands:
             self._show(client.db if database is None else database, client.address, unwrapped(argv))
 
     def submitted(self, client: Client, commands: Sequence[Argv], database: int | None = None) -> None:
-        """Show commands before they run if a script is among them, so that it comes before what it calls."""
+        """Show commands before they run if they include a script, so that the script precedes the commands it calls."""
         if _has_script(commands):
             self.tell(client, commands, database)
 
@@ -47,7 +45,7 @@ class Monitors:
 
     @contain("listener")
     def script_called(self, database: int, argv: Argv) -> None:
-        """Show a command of a script. Every replica runs a script, so its client may be another node's."""
+        """Show a command called by a script. Every replica runs the script, so its client may be on another node."""
         self._show(database, "lua", argv)
 
     def _show(self, database: int, source: str, argv: Argv) -> None:

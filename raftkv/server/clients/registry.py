@@ -1,8 +1,8 @@
-"""Who is connected: the registry of connections, and how CLIENT LIST and CLIENT INFO show one.
+"""The registry of client connections, and their CLIENT LIST / CLIENT INFO format.
 
-Source of the line's fields: https://redis.io/docs/latest/commands/client-list/ (7.0). ``lib-name`` and ``lib-ver``
-stand at the end, where 7.2 has them too, and after them ``read``, the connection's consistency. What raftkv has no
-notion of is answered with the value that Redis gives to a connection that does not use it (``redir=-1``).
+The fields follow https://redis.io/docs/latest/commands/client-list/ (7.0). ``lib-name`` and ``lib-ver`` come at the
+end, as in 7.2, followed by ``read``, the connection's consistency level. A field for a feature that raftkv lacks has
+the value that Redis reports when the feature is unused.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _FIRST_ID: Final = 1
 
 
 class ClientRegistry:
-    """Connections by id. Bounded by the caller, which asks :attr:`count` before it accepts (``maxclients``)."""
+    """Open connections by id. The caller enforces ``maxclients`` by checking :attr:`count` before it accepts."""
 
     __slots__ = ("_by_id", "_last_id", "_received", "_rejected")
 
@@ -27,7 +27,7 @@ class ClientRegistry:
         self._rejected = 0
 
     def next_id(self) -> int:
-        """A number no connection of this process had before; they only grow, as CLIENT ID promises."""
+        """Return a new client id. Ids are unique within the process and increase, as CLIENT ID promises."""
         self._last_id += 1
         return self._last_id
 
@@ -40,21 +40,21 @@ class ClientRegistry:
         self._received += 1
 
     def remove(self, client: Client) -> None:
-        """Forget a closed connection; one that was never added is ignored (refused before it was)."""
+        """Remove a closed connection. A connection that was rejected before it was added is ignored."""
         if self._by_id.get(client.id) is client:
             del self._by_id[client.id]
 
     def reject(self) -> None:
-        """Count a connection that was turned away at ``maxclients``."""
+        """Count a connection that was rejected because of ``maxclients``."""
         self._received += 1
         self._rejected += 1
 
     def get(self, client_id: int) -> Client | None:
-        """The connection with this id, if it is open."""
+        """Return the open connection with this id, or None."""
         return self._by_id.get(client_id)
 
     def __iter__(self) -> Iterator[Client]:
-        """Open connections by ascending id: a copy, so that the caller may close some of them meanwhile."""
+        """Iterate over a copy of the open connections by ascending id, so the caller may close some meanwhile."""
         return iter([self._by_id[client_id] for client_id in sorted(self._by_id)])
 
     def __len__(self) -> int:
@@ -67,12 +67,12 @@ class ClientRegistry:
 
     @property
     def total_received(self) -> int:
-        """Connections accepted or turned away since the last :meth:`reset_counters`."""
+        """Connections accepted or rejected since the last :meth:`reset_counters`."""
         return self._received
 
     @property
     def total_rejected(self) -> int:
-        """Connections turned away since the last :meth:`reset_counters`."""
+        """Connections rejected since the last :meth:`reset_counters`."""
         return self._rejected
 
     def reset_counters(self) -> None:
@@ -82,8 +82,10 @@ class ClientRegistry:
 
 
 def client_flags(client: Client) -> str:
-    """Redis' letters: ``S`` a Redis that copies this node, ``P`` one with subscriptions, ``O`` one in MONITOR,
-    ``t`` one that caches, ``B`` by prefixes, ``x`` in MULTI, ``b`` blocked, ``r`` READONLY, ``e`` NO-EVICT, ``c`` closing, ``N`` when none holds.
+    """Return the ``flags`` field of CLIENT LIST, with the letters that Redis uses.
+
+    ``S`` replica, ``P`` subscriber, ``O`` MONITOR, ``t`` tracking, ``B`` broadcast tracking, ``x`` in MULTI, ``b``
+    blocked, ``r`` READONLY, ``e`` NO-EVICT, ``c`` closing, ``N`` none of these.
     """
     found = ""
     if client.replica is not None:
@@ -108,14 +110,14 @@ def client_flags(client: Client) -> str:
 
 
 def _command(name: bytes | str) -> str:
-    """``config|get``, as Redis shows it; ``NULL`` before the first."""
+    """Format a command name as Redis does: ``config|get``, or ``NULL`` before the first command."""
     if isinstance(name, bytes):
         return name.decode("utf-8", "backslashreplace").lower()
     return name if name == "NULL" else name.lower().replace(" ", "|")
 
 
 def describe_client(client: Client, now: float) -> str:
-    """One line of CLIENT LIST, without the line feed. ``now`` is ``Clock.monotonic()``, in seconds."""
+    """Format one line of CLIENT LIST, without the line feed. ``now`` is ``Clock.monotonic()``, in seconds."""
     query_bytes, output_bytes = client.buffers()
     queued = -1 if client.transaction is None else len(client.transaction)
     queued_bytes = sum(len(word) for argv in client.transaction or () for word in argv)
@@ -123,7 +125,7 @@ def describe_client(client: Client, now: float) -> str:
         ("id", client.id),
         ("addr", client.address),
         ("laddr", client.local_address),
-        ("fd", -1),  # a number of the operating system, of no use to anybody who is not on this machine
+        ("fd", -1),  # a file descriptor is meaningless to a remote client
         ("name", client.name),
         ("age", max(0, int(now - client.created))),
         ("idle", max(0, int(now - max(client.seat.last_interaction, client.created)))),

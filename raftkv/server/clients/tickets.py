@@ -1,7 +1,7 @@
-"""Work on its way through a node: what was asked, and whom to answer.
+"""Pending requests: commands in flight on a node, together with the destination of their replies.
 
-Replication and reads work on tickets and do not know whether a connection, another node's forwarded command or the
-server itself waits for the answer.
+The write and read paths handle only requests. They do not know whether a reply goes to a connection, to a node that
+forwarded the command, or to the server itself.
 """
 
 from __future__ import annotations
@@ -20,60 +20,60 @@ from raftkv.server.telemetry import containment
 
 
 class Ticket:
-    """Commands of one sender that stand next to each other in the order of its replies.
+    """Consecutive commands from one sender that are waiting for their replies.
 
-    ``raw`` is their canonical form if it is at hand. Exactly one of :meth:`answer`, :meth:`answered`,
-    :meth:`answer_raw` and :meth:`fail` is called, once.
+    ``raw`` is their canonical RESP encoding, if available. Exactly one of :meth:`complete`, :meth:`complete_encoded`,
+    :meth:`complete_raw` and :meth:`fail` is called, once.
     """
 
     __slots__ = ("count", "database", "parsed", "raw")
 
     group: Group | None = None
-    """Anything but independent commands: a transaction, a session's request, a watch."""
+    """Set for anything other than independent commands: a transaction, a session request or a WATCH."""
     client: Client | None = None
-    """The connection of this node that sent it, for command statistics."""
+    """The local client that sent the request, for command statistics."""
     counts: dict[bytes, int] | None = None
-    """How many of its commands have which name, when that is known."""
+    """The number of commands by name, if known."""
     encoded = False
-    """It wants its replies in RESP (:meth:`answered`), not as values (:meth:`answer`)."""
+    """Whether the replies are wanted in RESP (:meth:`complete_encoded`) rather than as values (:meth:`complete`)."""
 
     def __init__(self, commands: list[Argv], raw: bytes | None, database: int) -> None:
         self.parsed: list[Argv] | None = commands
-        """None as long as nobody had to look into ``raw``."""
+        """The parsed commands; None until ``raw`` has to be parsed."""
         self.count = len(commands)
         self.raw = raw
         self.database = database
 
     @property
     def commands(self) -> list[Argv]:
-        """What was asked, word by word."""
+        """The commands as argument lists, parsed on first use."""
         if self.parsed is None:
             self.parsed = parse_commands(self.raw or b"")
         return self.parsed
 
     def later(self) -> Iterable[Ticket]:
-        """The same sender's tickets after this one. None by default: one of which the next waits for the answer."""
+        """Return the same sender's later requests. The default suits a sender with one request in flight at a time."""
         return ()
 
     @property
     def is_first(self) -> bool:
-        """Whether all earlier tickets of the same sender have been answered."""
+        """Whether all earlier requests of the same sender have completed."""
         return True
 
     def answer(self, replies: Sequence[Reply]) -> None:
-        """One reply for each command (one in all for a group)."""
+        """Deliver the replies as values: one per command, or a single one for a group."""
         raise NotImplementedError
 
     def answered(self, answered: Answered) -> None:
-        """The replies in RESP, of a ticket that is ``encoded``."""
+        """Deliver the replies in RESP. Called only if ``encoded`` is set."""
         raise NotImplementedError
 
     def answer_raw(self, replies: bytes) -> None:
-        """The replies in RESP, as the leader encoded them for this sender's protocol version."""
+        """Deliver replies that the leader has encoded in this sender's protocol version."""
         raise NotImplementedError
 
     def fail(self, error: RaftKVError) -> None:
-        """The same error for all; ``error.definite`` says whether nothing was done."""
+        """Fail every command with the same error. ``error.definite`` says whether they certainly had no effect."""
         raise NotImplementedError
 
     @property
@@ -83,12 +83,12 @@ class Ticket:
 
     @property
     def room(self) -> int:
-        """Most bytes of replies in RESP."""
+        """The maximum size of the encoded replies, in bytes."""
         return 0
 
 
 class GroupTicket(Ticket):
-    """A group with a function to be called with its result."""
+    """A request for one group, whose result is passed to a callback."""
 
     __slots__ = ("_done", "_proto", "group")
 
@@ -112,7 +112,7 @@ class GroupTicket(Ticket):
 
 
 def answer_apart(tickets: Iterable[Ticket], results: Apart) -> None:
-    """Give each ticket its own."""
+    """Complete each request with its own result."""
     for ticket, answered in zip(tickets, results, strict=True):
         if type(answered) is bytes:
             ticket.answer_raw(answered)
@@ -123,7 +123,7 @@ def answer_apart(tickets: Iterable[Ticket], results: Apart) -> None:
 
 
 def by_group(tickets: Iterable[Ticket]) -> list[list[Ticket]]:
-    """Split tickets into the groups of a log entry. Adjacent plain tickets on the same database share one group."""
+    """Split requests into the groups of a log entry. Adjacent plain requests on the same database share one group."""
     owners: list[list[Ticket]] = []
     run: list[Ticket] = []
     for ticket in tickets:
@@ -151,7 +151,7 @@ def encode_groups(owners: Iterable[Sequence[Ticket]]) -> list[bytes]:
 
 
 def answer_group(tickets: Sequence[Ticket], result: Any) -> None:
-    """Answer the tickets of one group with the result of applying it."""
+    """Complete the requests of one group with the result of applying it."""
     try:
         if type(result) is AbortedError:
             for ticket in tickets:

@@ -1,4 +1,4 @@
-"""Clients' connections: the port, the order of replies, and which way a command takes."""
+"""Client connections: the listener, command dispatch and reply ordering."""
 
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.door import Door

@@ -1,4 +1,4 @@
-"""The one gate: whether a client may run a command now, and whether this node can tell."""
+"""The admission check shared by all entry points: whether a client may run a command now."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ _ABOUT_THE_CLUSTER: Final = frozenset({
 
 
 def admit(node: Host, client: Client, command: Command, argv: Argv) -> None:
-    """Raise the RaftKVError that says why not."""
+    """Raise a RaftKVError if the client may not run the command now."""
     node.guard.check(client, command, argv)
     if client.rights is not None and command.full_name == RUN:
         node.guard.check(client, lookup(argv[5:]), argv[5:])
         identity, signed = argv[2][: 2 * SESSION_ID_BYTES], argv[2][2 * SESSION_ID_BYTES :]
         if not hmac.compare_digest(signed, signature(client, identity)):
-            raise AuthError("the session is not one of this user: open a new one", code=SessionError.code)
+            raise AuthError("the session does not belong to this user: open a new one", code=SessionError.code)
     if client.only_listens and command.full_name not in _WHILE_LISTENING:
         raise CommandError(
             f"Can't execute '{command.full_name.lower()}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are "
@@ -49,7 +49,7 @@ def admit(node: Host, client: Client, command: Command, argv: Argv) -> None:
 
 
 def passes(rights: Rights, argv: Argv) -> bool:
-    """Whether a data command may go on as it is, among others."""
+    """Return whether a data command is permitted and can be batched unchanged (a script cannot)."""
     try:
         return argv[0].upper() not in SCRIPTS and rights.refusal(lookup(argv), argv) is None
     except CommandError:
@@ -57,12 +57,12 @@ def passes(rights: Rights, argv: Argv) -> bool:
 
 
 def ends_transaction(command: Command, argv: Argv) -> bool:
-    """EXEC, by itself, in a session, or with a receipt."""
+    """Return whether the command is EXEC, whether plain, in a session, or as RAFT.ONCE."""
     return command.name in {"EXEC", ONCE} or (command.full_name == RUN and argv[5].upper() == b"EXEC")
 
 
 def needs_cluster(client: Client, command: Command, argv: Argv) -> bool:
-    """Whether it cannot be done without a leader anyway: then it may as well be judged by the newest users."""
+    """Return whether the command needs a leader anyway, so that waiting for the latest ACL costs no availability."""
     if not client.authenticated:
         return False
     if client.transaction is None:

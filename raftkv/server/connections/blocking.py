@@ -1,4 +1,4 @@
-"""Commands that wait for an element, when they are not in a transaction."""
+"""Runs blocking commands (BLPOP and the like) outside transactions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from raftkv.server.waits import Answer, Wish
 
 
 def patience_ms(command: Command, argv: Argv) -> int | None:
-    """For how long it would wait; 0: as long as it takes; None: not at all, or it is wrong and its function says how."""
+    """Return the command's timeout, where 0 means forever.
+
+    Return None if the command does not block, or if its arguments are invalid (its handler then reports the error).
+    """
     if command.blocking is None:
         return None
     try:
@@ -24,7 +27,7 @@ def patience_ms(command: Command, argv: Argv) -> int | None:
 
 
 def wait(connection: Turns, command: Command, argv: Argv, patience_ms: int, run: Run | None = None) -> None:
-    """Answer the client when there is something for it, and let nothing else of it run until then."""
+    """Run a blocking command, and pause the connection until the command has been replied to."""
     client, node = connection.client, connection.node
     connection.pause()
     client.waits_with = argv
@@ -37,7 +40,7 @@ def wait(connection: Turns, command: Command, argv: Argv, patience_ms: int, run:
                 return False
             client.blocked, client.waits_with = False, None
             value = error if answer is None else _reply(answer[client.proto - 2])
-            # Its time is not counted: it was none of work.
+            # Time spent blocked does not count as execution time.
             connection.finish(command, argv, node.clock.monotonic(), value)
         except Exception as failure:  # noqa: BLE001 -- the reply was not sent, so the element goes back
             connection.abandon("reply", failure)
@@ -46,7 +49,7 @@ def wait(connection: Turns, command: Command, argv: Argv, patience_ms: int, run:
         return True
 
     def waits() -> None:
-        if had_hung_up or connection.has_ended:  # it sends nothing more, and may be gone: it gets what there is
+        if had_hung_up or connection.has_ended:  # the client may be gone, so it must not stay blocked
             node.waiters.unblock(client.id, lambda _result, _error: None)
         else:
             client.blocked = True
@@ -55,7 +58,7 @@ def wait(connection: Turns, command: Command, argv: Argv, patience_ms: int, run:
 
 
 def _has_hung_up(connection: Turns) -> bool:
-    """The end of a connection may have arrived, and not been looked at yet."""
+    """Return whether the peer has closed the connection, even if the event loop has not noticed yet."""
     if connection.transport.is_closing():
         return True
     poll = select.poll()
@@ -64,7 +67,7 @@ def _has_hung_up(connection: Turns) -> bool:
 
 
 def _reply(answer: bytes) -> Reply:
-    """An error counts as one."""
+    """Wrap an encoded reply. An error is decoded so that it is counted in the error statistics."""
     if not answer.startswith(b"-"):
         return Raw(answer)
     code, _, message = answer[1:-2].decode(errors="replace").partition(" ")

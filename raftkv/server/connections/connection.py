@@ -1,12 +1,11 @@
-"""One client connection: what came, and which way it takes.
+"""A client connection: parses input and dispatches commands.
 
-To be fast, whole pipelines travel as one ticket: all reads, or all data commands with a write among them (those go
-through the log together, reads too, so that a mixed pipeline costs one round trip). Everything else is stepped through
-one by one: commands of the connection itself, transactions, clients that are not plain (no AUTH yet, replies switched
-off). The order is kept by :mod:`raftkv.server.connections.turns`.
+On the fast path a whole pipeline becomes one request. It is either all reads, or data commands that include a write. In
+the second case the reads go through the log too, so that a mixed pipeline costs one round trip. Everything else takes
+the slow path, one command at a time: server commands, transactions, and clients in a special state (not authenticated,
+replies switched off). :mod:`raftkv.server.connections.turns` keeps the replies in order.
 
-Bounds: reading stops while TICKETS_MAX pieces of work wait; what may be declared and left unfinished is the parser's
-business.
+Limits: reading pauses while MAX_PENDING requests are queued. The parser limits the size of incomplete input.
 """
 
 from __future__ import annotations
@@ -66,17 +65,17 @@ class Connection(Turns):
     __slots__ = ("_doubt", "_known", "_locked", "_parser", "_routing", "_settings", "_task")
 
     def __init__(self, node: Host, known: Client | None = None) -> None:
-        """``known`` is what the client has said of itself while the node recovered."""
+        """``previous`` holds the handshake state of a client that connected while the node was recovering."""
         super().__init__(node)
         self._known = known
         self._parser = RequestParser(limits_of(node.settings))
         self._settings = node.settings
-        """Those whose limits the parser and the transport have."""
+        """The settings from which the parser and transport limits were last taken."""
         self._routing = node.routing
         self._doubt: RaftKVError | None = None
-        """The answer to all that has waited in vain for this node to catch up."""
+        """The error for commands that waited for an ACL catch-up that failed."""
         self._locked = True
-        """What may be declared is limited, until AUTH."""
+        """Whether the parser applies the stricter limits for unauthenticated clients."""
         self._task: asyncio.Task[None] | None = None
 
     # ------------------------------------------------------------ asyncio
@@ -138,7 +137,7 @@ class Connection(Turns):
 
     def _receive(self, data: bytes) -> None:
         node, client, parser = self.node, self.client, self._parser
-        # The usual case by the shortest way: commands that need no look at any of their words before they run.
+        # Fast path: commands that can be started without parsing their arguments.
         if self.plain and not (
             self._blocked or self._backlog or self._routing.detour or parser.buffered or client.closing
         ):
@@ -155,12 +154,12 @@ class Connection(Turns):
             else:
                 self._run(commands, raw)
                 if self._backlog and not self._blocked:
-                    self._pump()  # what AUTH made readable
+                    self._pump()  # input that was over the limits before AUTH
             self._limit_reading()
         if parser.error is not None and not client.closing:
             if self.reading:
                 self.read(False)
-            self._backlog.append(([], None))  # answered when everything before it is
+            self._backlog.append(([], None))  # marks the protocol error, which is sent after all earlier replies
             self._pump()
 
     def _settle(self) -> None:
@@ -191,9 +190,9 @@ class Connection(Turns):
             node.tracking.stop(client)
 
     def eof_received(self) -> bool:
-        """Half-closed: what was sent is still answered (``printf ... | nc``), then the connection ends.
+        """Handle a half-close: reply to the commands already sent (``printf ... | nc``), then close.
 
-        But nothing waits on behalf of a client that may be gone: WAIT and WAITAOF end with it, or answer at once.
+        The client may be gone, so nothing blocks on its behalf: WAIT and WAITAOF are cancelled or reply immediately.
         """
         client = self.client
         if client.seat.under_way:
@@ -209,7 +208,9 @@ class Connection(Turns):
 
     # ------------------------------------------------------------ pipelines
     def _take(self, data: bytes, count: int, kind: int, counts: dict[bytes, int], last: bytes) -> bool:
-        """Start what :func:`raftkv.fast.scan` found in ``data``; False when it has to wait for what is under way."""
+        """Start the commands that :func:`raftkv.fast.scan` found. Return False if they must wait for pending
+        requests.
+        """
         if self._tickets and kind != self._kind:
             return False
         client = self.client
@@ -225,7 +226,7 @@ class Connection(Turns):
         return True
 
     def _run(self, commands: list[Argv], raw: bytes | None) -> None:
-        if self.client.closing:  # its user may be gone
+        if self.client.closing:  # its user may have been deleted
             return
         if self.plain and not self._routing.detour:
             last = commands[-1][0]
@@ -268,9 +269,9 @@ class Connection(Turns):
             self.write(encode(error, 2))
         self.close()
 
-    # ------------------------------------------------------------ one by one
+    # ------------------------------------------------------------ slow path
     def _step(self, commands: list[Argv]) -> None:
-        """Run them one by one. Their replies leave together: one system call for each would be most of the work."""
+        """Run commands one at a time. Their replies are buffered, because a system call per reply would dominate."""
         if len(commands) == 1 or self._held is not None:
             self._step_through(commands)
             return
@@ -321,7 +322,10 @@ class Connection(Turns):
             self._check_debugging(command, argv)
 
     def _catches_up_first(self, commands: list[Argv], at: int) -> bool:
-        """Whether the commands from ``at`` on wait until this node is sure of its users. Raises why it could not become so."""
+        """Return whether the commands from ``at`` on must wait until this node's ACL is known to be current.
+
+        Raise the error of the catch-up if it has just failed.
+        """
         if not needs_cluster(self.client, lookup(commands[at]), commands[at]):
             return False
         if self._doubt is not None:
@@ -337,7 +341,7 @@ class Connection(Turns):
         self._doubt = None
 
     def _check_debugging(self, command: Command, argv: Argv) -> None:
-        """``redis-cli --ldb`` passes over the refusal of SCRIPT DEBUG, and sends the script all the same."""
+        """Reject scripts after SCRIPT DEBUG: ``redis-cli --ldb`` ignores the error and sends the script anyway."""
         if command.name == "DEBUG":
             self.client.debugs = argv[2].upper() in {b"YES", b"SYNC"}
             self._judge()
@@ -345,7 +349,7 @@ class Connection(Turns):
             raise no_debugger()
 
     def _refuse(self, argv: Argv, error: RaftKVError) -> None:
-        """A command that cannot run; inside MULTI it spoils the transaction."""
+        """Reply with an error to a command that cannot run. Inside MULTI this also fails the transaction."""
         client = self.client
         self.node.account.count_rejected(argv)
         self.node.guard.note(client, error)
@@ -357,7 +361,9 @@ class Connection(Turns):
         self.reply(error)
 
     def _start_data(self, command: Command, commands: list[Argv], at: int) -> int:
-        """Start the commands from ``at`` on that fit into one ticket; 0 when they have to wait."""
+        """Start as many commands from ``at`` on as fit into one request. Return their number, or 0 if they
+        must wait.
+        """
         kind = WRITE if command.write else READ
         patience = None if self.client.eventual else patience_ms(command, commands[at])
         if self._routing.holds(command, self.resume) or (
@@ -390,11 +396,11 @@ class Connection(Turns):
             together[0] = self.node.guard.limited(self.client, together[0])
         self._start(kind, together, end - at, None, counts, commands[end - 1][0], mute=self._muted())
         if end - at == 1:
-            self.client.seat.last_command = command.full_name  # of a container the name alone would not say it
+            self.client.seat.last_command = command.full_name  # includes the subcommand
         return end - at
 
     def _execute(self, command: Command, argv: Argv) -> bool:
-        """False when it has to wait for what is under way."""
+        """Run or queue one command. Return False if it must wait for the pending requests."""
         client, node = self.client, self.node
         client.seat.last_command = command.full_name
         if client.transaction is not None and command.full_name not in _IMMEDIATE:
@@ -406,7 +412,7 @@ class Connection(Turns):
             special = _SPECIAL.get(command.full_name)
             result = self.context.run(command, argv) if special is None else special(self, argv)
         except RaftKVError as error:
-            if self._tickets:  # a session's request that was refused must not overtake those before it
+            if self._tickets:  # a rejected session request must not overtake earlier ones
                 return False
             node.guard.note(client, error)
             result = error
@@ -424,9 +430,7 @@ class Connection(Turns):
         return True
 
     def _start_session_request(self, argv: Argv, request: SessionRequest) -> None:
-        """Requests of a session that follow each other need not wait: the log keeps their order, the tickets the
-        replies'.
-        """
+        """Start a session request. These can be pipelined: the log orders them, and the request queue their replies."""
         self._kind = WRITE
         ticket = SessionTicket(self, argv, request, mute=self._muted())
         self._tickets.append(ticket)
@@ -461,10 +465,10 @@ class Connection(Turns):
             self.transport.set_write_buffer_limits(high=settings.client_output_buffer_limit)
 
     def _relock(self) -> None:
-        """AUTH succeeded, or RESET took it back: what may be declared changes.
+        """Switch the parser limits after a successful AUTH, or after RESET has undone it.
 
-        What came after AUTH in the same packet may be larger than was allowed before. What came after RESET in
-        its packet is parsed already, and took no more memory than was allowed then.
+        Input that followed AUTH in the same packet may exceed the earlier limits, so it is parsed again. Input that
+        followed RESET in the same packet is already parsed, within the limits that applied then.
         """
         self._locked = not self.client.authenticated
         if self._locked:

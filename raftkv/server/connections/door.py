@@ -1,8 +1,9 @@
-"""The clients' port. It listens before the node serves.
+"""The listener for client connections. It accepts connections before the node is ready to serve.
 
-A client so learns at once that the node is there and that nothing was done, and clients that know the code ``LOADING`` go
-elsewhere or wait. What connected meanwhile is handed to the node when it serves; no client has to connect again, but for
-those whose next commands may rest on a refused one: after a ``MULTI`` that was refused, a ``SET`` would be another one.
+During recovery a client gets ``-LOADING``, so it knows at once that the node is up and that its command had no effect.
+When the node is ready, the open connections are handed over to it and need not reconnect. The exception is a connection
+whose later commands may depend on a rejected one. It is closed: after a rejected ``MULTI``, for example, a ``SET``
+would run outside the transaction.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from raftkv.tls.mistakes import PLAIN_CODE
 from raftkv.tls.port import TlsPort
 
 WAITING_MAX: Final = 1024
-"""Clients that may be connected while the node recovers; one more is turned away, as at maxclients."""
+"""Maximum connections while the node recovers. Further ones are rejected, as at ``maxclients``."""
 TURNED_AWAY_MAX: Final = 16
-"""Handshakes beyond the limit of clients, after which these can be told so."""
+"""TLS handshakes allowed beyond the client limit, so that rejected clients can be sent the error."""
 WITHOUT_TLS: Final = f"-{PLAIN_CODE} this port requires TLS: connect with --tls, ssl=True or rediss://\r\n".encode()
 
 
 def limits_of(settings: Settings) -> Limits:
-    """What a client that has just connected may declare, until it is known to be logged in."""
+    """Return the parser limits for a new, not yet authenticated connection."""
     return Limits(
         bulk=settings.proto_max_bulk_len,
         query_buffer=settings.client_query_buffer_limit,
@@ -38,7 +39,7 @@ def limits_of(settings: Settings) -> Limits:
 
 
 class Door:
-    """The listening socket, and who is behind it."""
+    """Owns the listening socket, and holds the connections until the node is ready to serve."""
 
     def __init__(
         self,
@@ -49,41 +50,43 @@ class Door:
         guard: Guard,
         tls: TlsPort | None = None,
     ) -> None:
-        """``clients``, ``metrics`` and ``guard`` are the node's to be."""
+        """``clients``, ``metrics`` and ``guard`` are shared with the node that is created later."""
         self.settings = settings
         self.node = StartingNode(settings, metrics, progress, guard)
         self._clients = clients
         self._tls = tls
         self.clients_max: Callable[[], int] = lambda: WAITING_MAX
-        """Handshakes count as clients: they must not take the descriptors that the log needs."""
+        """The client limit. TLS handshakes count against it, so they cannot use up the descriptors that the
+        log needs.
+        """
         self._server: asyncio.Server | None = None
         self._serve: Callable[[Client | None], asyncio.Protocol] | None = None
         self.waiting: set[Waiting] = set()
-        """Clients that hear LOADING."""
+        """The connections that currently get ``-LOADING``."""
 
     async def listen(self) -> None:
-        """Raises OSError when the address is taken."""
+        """Start listening. Raises OSError if the address is in use."""
         host, port = split_address(self.settings.listen)
         self._server = await asyncio.get_running_loop().create_server(
             self._accept, listening_hosts(host), port, backlog=self.settings.tcp_backlog, reuse_address=True
         )
 
     def open(self, serve: Callable[[Client | None], asyncio.Protocol]) -> None:
-        """From now on ``serve`` makes the protocol of each connection; it gets what is known of who has waited."""
+        """Start serving. ``serve`` creates each connection's protocol, given the handshake state of an early client."""
         self._serve = serve
         waiting, self.waiting = self.waiting, set()
         for one in waiting:
             one.hand_over(serve)
 
     def close(self) -> None:
-        """Listen no more. Idempotent; connections that the node serves are the node's to close."""
+        """Stop listening. Idempotent. The node closes the connections that it has taken over."""
         if self._server is not None:
             self._server.close()
         for one in list(self.waiting):
             one.transport.close()
 
     def entered(self, client: Waiting) -> None:
-        """Somebody connected before the node serves, though the loop may say so only after :meth:`open`."""
+        """Register a connection accepted during recovery. The event loop may report it only after :meth:`open`."""
         if self._serve is not None:
             client.hand_over(self._serve)
         elif len(self.waiting) >= WAITING_MAX:
@@ -93,7 +96,6 @@ class Door:
             self.waiting.add(client)
 
     def left(self, client: Waiting) -> None:
-        """Its connection has ended."""
         self.waiting.discard(client)
 
     def _accept(self) -> asyncio.Protocol:

@@ -1,4 +1,4 @@
-"""The node, as its clients' connections use it."""
+"""The interfaces between client connections and the node."""
 
 from __future__ import annotations
 
@@ -15,70 +15,70 @@ from raftkv.server.telemetry import Logger
 
 
 class Writes(Protocol):
-    """Where writes go."""
+    """The destination of a connection's writes."""
 
     def submit(self, ticket: Ticket) -> None:
-        """Do them, wherever that is."""
+        """Execute the request's commands, locally or on the leader."""
         ...
 
 
 class Reads(Protocol):
-    """Where reads go."""
+    """The destination of a connection's reads."""
 
     consistency: Consistency
 
     def add(self, ticket: Ticket) -> None:
-        """A ticket whose commands do not write."""
+        """Queue a read-only request."""
         ...
 
     def add_singles(self, singles: Singles) -> None:
-        """Single commands of clients that wait for nothing else, and are in one :meth:`lane`."""
+        """Queue a batch of unpipelined commands that share one :meth:`lane`."""
         ...
 
     def lane(self, database: int, proto: int) -> Lane | None:
-        """Where a client with these puts single commands."""
+        """Return the batching key for unpipelined commands with this database and protocol version."""
         ...
 
 
 class Fed(Lone, Protocol):
-    """A connection, as whoever reads its socket sees it."""
+    """The interface that a :class:`SocketReader` needs from a connection."""
 
     transport: asyncio.Transport
     reading: bool
-    """What it sends is wanted now."""
+    """Whether the connection currently accepts input."""
     reader: Reads
 
     def data_received(self, data: bytes) -> None:
-        """Anything but a single command that can go its way at once."""
+        """Handle any input other than a single command that can be batched immediately."""
         ...
 
 
 class Feeder(Protocol):
-    """Reads from clients' sockets (:class:`raftkv.server.connections.inlet.Inlet`)."""
+    """Reads from client sockets (see :class:`raftkv.server.connections.inlet.Inlet`)."""
 
     def add(self, connection: Fed) -> None:
-        """Read from it in place of its transport, which has begun to."""
+        """Take over reading from the connection's transport, which must already have started reading."""
         ...
 
     def remove(self, seat: Seat) -> None:
-        """Its connection ends, or its transport reads again."""
+        """Stop reading a socket, because the connection is closing or its transport takes over again."""
         ...
 
     def watch(self, socket: int, wanted: bool) -> None:
-        """Whether it shall be read."""
+        """Resume or pause reading a socket."""
         ...
 
     def close(self) -> None:
-        """Read no more."""
+        """Stop reading all sockets."""
         ...
 
 
 class Host(Node, Protocol):
-    """Besides what commands see, the ways that a command can take from a connection."""
+    """The node as a connection sees it: the interface of server commands, plus routing and the read paths."""
 
     log: Logger
     now: float
-    """Clock.monotonic() of a moment ago: exact enough for idle times, and free."""
+    """A recent value of Clock.monotonic(). It is accurate enough for idle times and needs no clock call."""
     clients_max: int
     routing: Routing
     readers: Readers

@@ -1,11 +1,10 @@
-"""The sockets of all clients, read together.
+"""Reads all client sockets in one event loop callback.
 
-For single commands, an event loop's way is the larger part of the cost: a callback for each socket, and a call to write
-each answer. Here one callback reads all sockets that have something, hands the commands that need nothing else on
-together, and so they are answered together. What is unusual takes the way of all protocols of asyncio:
-``connection.data_received``.
+For unpipelined commands the event loop overhead dominates: a callback per socket and a write call per reply. Here one
+callback reads every ready socket and batches the simple commands, which are then executed and replied to together. Any
+other input goes to ``connection.data_received``, as usual in asyncio.
 
-The transports stay: they write what a socket does not take at once, and see how the connection ends.
+The transports remain in use. They write whatever a socket does not accept immediately, and they detect disconnects.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from raftkv.server.telemetry import containment
 from raftkv.tls.transport import TlsTransport
 
 SOCKETS_MAX: Final = 256
-"""Read in one turn of the loop; the others are next."""
+"""Maximum sockets read per event loop iteration. The rest are read in the next one."""
 
 
 class Inlet:
-    """Of one node."""
+    """Polls a node's client sockets with its own epoll instance and batches their commands."""
 
     def __init__(self, node: Host) -> None:
         self._node = node
@@ -36,11 +35,11 @@ class Inlet:
         self._loop.add_reader(self._epoll.fileno(), self._read)
 
     def close(self) -> None:
-        """Read no more. The connections are closed already."""
+        """Stop reading. The connections must already be closed."""
         self._loop.remove_reader(self._epoll.fileno())
         self._epoll.close()
 
-    # ------------------------------------------------------------ whom
+    # ------------------------------------------------------------ registration
     def add(self, connection: Fed) -> None:
         transport, seat = connection.transport, connection.client.seat
         if transport.is_closing():
@@ -65,7 +64,7 @@ class Inlet:
         else:
             self._epoll.unregister(socket)
 
-    # ------------------------------------------------------------ what they sent
+    # ------------------------------------------------------------ reading
     def _read(self) -> None:
         node = self._node
         events = self._epoll.poll(0, SOCKETS_MAX)
@@ -86,8 +85,8 @@ class Inlet:
         for socket, data in others:
             seat = self._seats.get(socket)
             if seat is None:
-                continue  # one of the others has just closed it
-            if data is None:  # the transport finds out how it has ended
+                continue  # closed by another client's command just now
+            if data is None:  # EOF or error: let the transport handle it
                 self.remove(seat)
                 seat.owner.transport.resume_reading()
             elif data:

@@ -1,6 +1,6 @@
-"""RAFT.ONCE: an EXEC that leaves a receipt (:mod:`raftkv.machine.receipts`).
+"""RAFT.ONCE: an EXEC with an idempotency key (see :mod:`raftkv.machine.receipts`).
 
-Its commands were queued after MULTI, so each has passed the connection's checks like any other.
+Its commands were queued after MULTI, so each has already passed the admission check.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ def exec_once(connection: Turns, argv: Argv) -> Reply:
     if failed:
         raise CommandError("Transaction discarded because of previous errors.", code="EXECABORT")
     if client.eventual:
-        raise CommandError("an idempotency key needs the agreement of all nodes, and this database is eventual")
+        raise CommandError("an idempotency key needs consensus, and this database is eventual")
     if watches or client.tracking is not None:
-        raise CommandError("RAFT.ONCE may answer old replies: it goes with neither WATCH nor CLIENT TRACKING")
+        raise CommandError("RAFT.ONCE may return cached replies, so it cannot be used with WATCH or CLIENT TRACKING")
     if any(one.scope != "data" or one.group == "scripting" for one in map(lookup, queue)):
         raise CommandError("the transaction of RAFT.ONCE may hold data commands only, and no scripts")
     for queued in queue:  # rights may have changed since

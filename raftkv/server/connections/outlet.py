@@ -1,7 +1,7 @@
-"""What leaves for one client, and how much of it may wait.
+"""Writes replies to a client and enforces its output buffer limits.
 
-A client that does not read its replies, or asks for more at once than it may leave unread, is disconnected at
-``client_output_buffer_limit``: replies must not fill our memory.
+A client is disconnected at ``client_output_buffer_limit``, whether it stops reading or requests too much at once. This
+keeps replies from exhausting the server's memory.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from raftkv.server.connections.host import Host
 from raftkv.server.telemetry import Where, contain, containment
 
 HELD_BYTES: Final = 1 << 16
-"""Replies are not held back beyond this."""
+"""Coalesced output is flushed as soon as it exceeds this size."""
 
 
 class Outlet(asyncio.Protocol):
-    """The half of a connection that writes."""
+    """The output half of a connection."""
 
     __slots__ = ("_closed", "_held", "client", "node", "transport")
 
@@ -30,18 +30,21 @@ class Outlet(asyncio.Protocol):
         self.node = node
         self._closed = False
         self._held: bytearray | None = None
-        """Replies of commands that are being stepped through, or the messages of this turn and what follows them."""
+        """Output being coalesced: slow-path replies, or this loop iteration's push messages and any output
+        after them.
+        """
 
     def write(self, data: bytes) -> None:
-        """Send bytes that are RESP already."""
+        """Send bytes that are already RESP-encoded."""
         if not self.transport.is_closing():
             self.node.metrics.bytes_out += len(data)
             self._send(data)
 
     def push(self, data: bytes) -> None:
-        """Send a message that the client has not asked for just now, unless it leaves too many unread.
+        """Send a push message, and disconnect the client if it leaves too many unread.
 
-        Those of one turn of the loop leave together: a system call for each subscriber and message is most of the work.
+        Messages from one event loop iteration are coalesced, because a system call per subscriber and message would
+        dominate the cost.
         """
         try:
             held = self._held
@@ -84,7 +87,7 @@ class Outlet(asyncio.Protocol):
                 self._let_go()
 
     def _let_go(self) -> None:
-        """Send what was held back."""
+        """Send the coalesced output."""
         if self._held:
             data = bytes(self._held)
             self._held.clear()
@@ -99,7 +102,7 @@ class Outlet(asyncio.Protocol):
         """Flush what is buffered, then close."""
         self._closed = self.client.closing = True
         self._let_go()
-        self.node.inlet.remove(self.client.seat)  # nothing more is read, however long the last replies take to leave
+        self.node.inlet.remove(self.client.seat)  # stop reading now, even if flushing takes long
         self.transport.close()
 
     def abandon(self, where: Where, error: Exception) -> None:
@@ -111,14 +114,14 @@ class Outlet(asyncio.Protocol):
         with contain(where, self.transport.abort):
             self.close()
 
-    # ------------------------------------------------------------ how much
+    # ------------------------------------------------------------ output limits
     @property
     def room(self) -> int:
-        """Most bytes of replies at once."""
+        """The maximum size of the replies to one request, in bytes."""
         return self.node.settings.client_output_buffer_limit
 
     def checked(self, answered: Answered) -> bytes:
-        """The replies, with errors counted; none, and no client, if it asked for more than it may leave unread."""
+        """Count the errors and return the encoded replies. If they exceed the limit, disconnect and return nothing."""
         try:
             if answered.errors:
                 self.node.account.errors(answered.errors)
@@ -130,7 +133,7 @@ class Outlet(asyncio.Protocol):
         return b""
 
     def pause_writing(self) -> None:
-        """The transport holds more than the client may leave unread."""
+        """Disconnect the client. asyncio calls this when the write buffer exceeds the limit."""
         self._refuse_replies(self.transport.get_write_buffer_size())
 
     def _refuse_replies(self, size: int) -> None:
@@ -142,14 +145,14 @@ class Outlet(asyncio.Protocol):
         self.node.metrics.slow_readers_closed += 1
         self.node.log.warning(
             text, client=self.client.address, id=self.client.id, bytes=size, limit=limit,
-            remedy="read sooner, or ask for less at once",
+            remedy="read replies faster, or request less data at once",
         )  # fmt: skip
         self._closed = self.client.closing = True
         self.transport.abort()
 
 
 def address_of(name: Any) -> str:
-    """host:port, of what the socket calls it."""
+    """Format a socket address as host:port."""
     if isinstance(name, tuple):
         host, port = name[:2]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,4 +1,4 @@
-"""Which way a command takes: local read, log, another node, or wait."""
+"""Decides whether a command is read locally, proposed to the log, redirected or paused."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from raftkv.store.slots import key_slot
 
 
 class MovedError(RaftKVError):
-    """Another node is to be asked (setting ``redirect = moved``)."""
+    """Redirects the client to another node (with ``redirect = moved``)."""
 
     code = "MOVED"
 
 
 class Routing:
-    """Of one node: classes of pipelines, redirection to the leader, refusals while an alarm stands, CLIENT PAUSE."""
+    """Classifies pipelines, redirects to the leader, rejects writes during an alarm, and implements CLIENT PAUSE."""
 
     def __init__(
         self,
@@ -34,7 +34,7 @@ class Routing:
         machine: StateMachine,
         client_address: Callable[[str], str],
     ) -> None:
-        """``client_address`` tells a member's host:port for clients."""
+        """``client_address`` maps a member id to its client-facing host:port."""
         self._settings = settings
         self._clock = clock
         self._raft = raft
@@ -55,32 +55,32 @@ class Routing:
         self._read_names = frozenset(name for name, one in plain.items() if not one.write)
         self.kinds = {name: WRITE if one.write else READ for name, one in plain.items()}
         self.detour = False
-        """No pipeline may take the short way now: commands are paused, must be redirected, or some are refused."""
+        """Whether the fast path is disabled, because commands are being paused, redirected or rejected."""
         self.decide()
 
     def classify(self, names: AbstractSet[bytes]) -> int:
-        """1: all only read; 2: all work on data and may go through the log together; 0: look at each."""
+        """Return READ if all commands are reads, WRITE if all are data commands, or 0 if each needs its own check."""
         if names <= self._read_names:
             return READ
         return WRITE if names <= self._data_names else 0
 
     # ------------------------------------------------------------ redirection
     def decide(self, settings: Settings | None = None) -> None:
-        """Decide anew about :attr:`detour`: who leads has changed, or the alarms, or the ``settings``."""
+        """Recompute :attr:`slow_path_only` after a change of leader, alarms or ``settings``."""
         self._settings = settings or self._settings
         redirects = self._settings.redirect == "moved" and not self._raft.is_leader
         self.detour = redirects or bool(self._paused_until) or self._machine.refusal is not None
 
     def refusal(self, *commands: Command) -> RaftKVError | None:
-        """Why none of these may get into the log now: one may take space, and a member has none."""
+        """Return an error if any of the commands may use more space while a member is out of space."""
         if self._machine.refusal is None or not any(map(takes_space, commands)):
             return None
-        return self._machine.alarms.refusal()  # a new one, for whoever raises it
+        return self._machine.alarms.refusal()  # a fresh exception, because the caller raises it
 
     def moved(self, command: Command, argv: Argv, consistency: Consistency) -> MovedError | None:
-        """The redirection of a command with keys to the leader, when this node is set to redirect and does not lead.
+        """Return a MOVED error for a command with keys if this node is a follower configured to redirect.
 
-        A connection that chose a weaker consistency wants to read here, and is not redirected.
+        Reads at a weaker consistency level are not redirected, because the client wants them served locally.
         """
         if self._settings.redirect != "moved" or self._raft.is_leader:
             return None
@@ -91,7 +91,7 @@ class Routing:
         if not address or not keys:
             return None
         host, _, port = address.rpartition(":")
-        # As Redis writes it: clients take all before the last colon for the host, and brackets are none.
+        # Same format as Redis: clients take everything before the last colon as the host, so IPv6 has no brackets.
         return MovedError(f"{key_slot(keys[0])} {host.strip('[]')}:{port}")
 
     # ------------------------------------------------------------ CLIENT PAUSE
@@ -103,7 +103,7 @@ class Routing:
         self.decide()
 
     def holds(self, command: Command, resume: Callable[[], None]) -> bool:
-        """Whether a pause is on for ``command``; ``resume`` is then called at its end."""
+        """Return whether ``command`` is paused. If so, ``resume`` is called when the pause ends."""
         if not self._paused_until or command.full_name.startswith("CLIENT"):
             return False
         if self._paused_writes_only and not command.write and command.name != "EXEC":
@@ -112,7 +112,7 @@ class Routing:
         return True
 
     def release_paused(self, now: float) -> None:
-        """End a pause whose time has come."""
+        """End the pause if it has expired, and resume the paused connections."""
         if self._paused_until and now < self._paused_until:
             return
         if self._paused_until or self._paused:

@@ -1,4 +1,4 @@
-"""RAFT.SESSION: requests that are done at most once, however often they are sent."""
+"""RAFT.SESSION: requests that execute at most once, however often they are retried."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ RUN: Final = "RAFT.SESSION RUN"
 
 @dataclass(frozen=True, slots=True)
 class SessionRequest:
-    """Returned instead of a reply: the connection makes a ticket of it, so that such requests can be pipelined."""
+    """Returned in place of a reply. The connection turns it into a pending request, which allows pipelining."""
 
     inner: Argv
     group: Group
 
 
 class SessionTicket(PipelineTicket):
-    """One RAFT.SESSION RUN."""
+    """A pending RAFT.SESSION RUN."""
 
     __slots__ = ("_argv", "_started", "group")
 
@@ -57,7 +57,7 @@ class SessionTicket(PipelineTicket):
 
 
 def session_open(connection: Turns, argv: Argv) -> Reply:
-    """RAFT.SESSION OPEN: a new session, replicated."""
+    """RAFT.SESSION OPEN: create a session through the log."""
     ttl_ms = connection.node.settings.session_ttl_s * 1000
     group = Group(OPEN, 0, 0, b"", numbers=(ttl_ms,))
     done = connection.later(lookup(argv), argv, lambda identity: _signed(connection.client, identity))
@@ -71,7 +71,7 @@ def _signed(client: Client, answer: bytes | Raw) -> bytes:
 
 
 def session_run(connection: Turns, argv: Argv) -> Reply:
-    """RAFT.SESSION RUN id sequence acknowledged command [arg ...]: at most once, with the first attempt's reply."""
+    """RAFT.SESSION RUN id sequence acknowledged command [arg ...]: run at most once; a retry gets the first reply."""
     client, guard, inner = connection.client, connection.node.guard, argv[5:]
     run = _parse_run(argv)
     if inner[0].upper() == b"EXEC" and len(inner) == 1:
@@ -91,7 +91,7 @@ def session_run(connection: Turns, argv: Argv) -> Reply:
 
 
 def waits(connection: Turns, argv: Argv) -> bool:
-    """Whether a RAFT.SESSION RUN may have to wait for an element: then it has to be alone."""
+    """Return whether a RAFT.SESSION RUN wraps a blocking command, and so cannot be pipelined."""
     inner = argv[5:]
     if connection.client.eventual or not inner:
         return False
@@ -107,7 +107,7 @@ def _parse_run(argv: Argv) -> Run:
     except ValueError:
         identity = b""
     if len(identity) != SESSION_ID_BYTES:
-        raise CommandError(f"session id must be {2 * SESSION_ID_BYTES} hex digits, as RAFT.SESSION OPEN answers")
+        raise CommandError(f"session id must be {2 * SESSION_ID_BYTES} hex digits, as RAFT.SESSION OPEN returns")
     sequence = parse_int(argv[3], "session sequence must be a positive integer", low=1)
     acknowledged = parse_int(argv[4], "acknowledged sequence must be below the sequence", low=0, high=sequence - 1)
     return Run(identity, sequence, acknowledged)

@@ -1,6 +1,6 @@
-"""WATCH and EXEC: what they need goes through the log.
+"""WATCH and EXEC, which go through the Raft log.
 
-A function here returns a reply, or :data:`PENDING` after it arranged for a callback.
+Each handler returns either a reply, or :data:`PENDING` if a callback will reply later.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def watch(connection: Turns, argv: Argv) -> Reply:
 
 
 class _Reads(Ticket):
-    """A transaction that only reads: its replies go to a function."""
+    """A read-only transaction, whose replies are passed to a callback."""
 
     __slots__ = ("_done",)
 
@@ -61,7 +61,7 @@ class _Reads(Ticket):
 
 
 def exec_(connection: Turns, argv: Argv, run: Run | None = None) -> Reply:
-    """Run the queue of MULTI as one entry (or, when it only reads, as one read)."""
+    """Run the queued commands as one log entry, or as one read if none of them writes."""
     client = connection.client
     if client.transaction is None:
         return check_exec(connection.context, argv)
@@ -133,7 +133,7 @@ def _publishes_in_the_log(connection: Turns, commands: list[Command]) -> bool:
 
 
 def _mixes(connection: Turns, queue: list[Argv], commands: list[Command]) -> bool:
-    """Whether a transaction is about an eventual database and another one: no single step could do both."""
+    """Return whether a transaction spans an eventual database and another database, which cannot be atomic."""
     eventual = connection.node.eventual
     selected = [argv[1] for argv, command in zip(queue, commands, strict=True) if command.name == "SELECT"]
     if eventual is None or not selected:
@@ -144,7 +144,7 @@ def _mixes(connection: Turns, queue: list[Argv], commands: list[Command]) -> boo
 def _merge(
     connection: Turns, queue: list[Argv], commands: list[Command], replicated: list[bool], results: Iterator[Reply]
 ) -> Reply:
-    """Replies in the order of the queue; commands of the connection itself run now."""
+    """Return the replies in queue order, running the server commands (which are not replicated) now."""
     replies: list[Reply] = []
     for argv, command, is_data in zip(queue, commands, replicated, strict=True):
         if is_data:
@@ -162,7 +162,7 @@ def _merge(
 
 def _run_here(connection: Turns, command: Command, argv: Argv) -> Reply:
     try:
-        connection.node.guard.check(connection.client, command, argv)  # as it is after the wait for the log
+        connection.node.guard.check(connection.client, command, argv)  # permissions may have changed during replication
         reply = ServerContext(connection.node, connection.client, may_block=False).run(command, argv)
     except RaftKVError as error:
         return error
@@ -176,12 +176,12 @@ def _run_here(connection: Turns, command: Command, argv: Argv) -> Reply:
     return reply
 
 
-# ---------------------------------------------------------------- of a session
+# ---------------------------------------------------------------- sessions
 def is_answered(connection: Turns, run: Run | None) -> bool:
-    """Whether this is the repetition of a request that was done: it asks for no space, but for its reply."""
+    """Return whether this is a retry of a completed request, which only fetches the cached reply and uses no space."""
     return run is not None and connection.node.machine.sessions.has_answered(run)
 
 
 def run_reply(connection: Turns, result: Any) -> Reply:
-    """The leader answers with both forms, another node with the one that was asked for."""
+    """Return a session request's reply. The leader has both RESP2 and RESP3 forms; a follower only the one needed."""
     return Raw(result[connection.client.proto - 2]) if isinstance(result, tuple) else result

@@ -1,11 +1,11 @@
-"""The order of one connection: whose turn it is, and who waits.
+"""Keeps a connection's commands and replies in order.
 
-Commands run in the order in which they were sent, and their replies leave in that order. What is under way are tickets,
-several at a time as long as all only read, or all write. What has to wait for them stands in the backlog; a command that
-is answered later (WAIT, EXEC, ...) blocks the connection until then.
+Commands run in the order in which they were sent, and replies are sent in the same order. Several requests can be in
+flight as long as they are all reads or all writes. Commands that must wait for them go into the backlog. A command that
+replies later (WAIT, EXEC, ...) blocks the connection until it does.
 
-Replies arrive from code that serves many connections, often within the replica's tick. So no method that such code
-calls lets an exception out: it closes this connection instead (:meth:`Outlet.abandon`).
+Replies are delivered by code that serves many connections, often inside the Raft tick. A method called by such code
+therefore never raises: it closes this connection instead (:meth:`ReplyWriter.abandon`).
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from raftkv.server.context import ServerContext
 from raftkv.server.telemetry import containment
 
 TICKETS_MAX: Final = 64
-"""Tickets and unparsed-on chunks of one connection; reading stops at this many and goes on below half."""
+"""Maximum pending requests plus backlog chunks per connection. Reading pauses here and resumes below half."""
 PENDING: Final = object()
-"""Returned in place of a reply, which comes later, from a callback."""
+"""Returned in place of a reply when a callback will reply later."""
 
 
 class Turns(Outlet):
-    """Who is next. What is to be done with commands whose turn it is, says a connection."""
+    """Decides when a connection's commands may start, and sends replies in order. The subclass executes commands."""
 
     __slots__ = (
         "_backlog",
@@ -58,35 +58,35 @@ class Turns(Outlet):
         super().__init__(node)
         self._tickets: deque[PipelineTicket] = deque()
         self._kind = 0
-        """Whether the tickets under way read or write."""
+        """Whether the requests in flight are READ or WRITE."""
         self._backlog: deque[tuple[list[Argv], bytes | None]] = deque()
         self._blocked = False
         self._ended = False
-        """The client has closed its half."""
+        """Whether the client has half-closed the connection."""
         self.reading = True
         self._lane: Lane | None = None
-        """Where single commands may go while nothing is under way."""
+        """The cached batching key for unpipelined commands, used while nothing is in flight."""
         self.plain = True
-        """Pipelines of this client may take the short way."""
+        """Whether this client's pipelines may take the fast path."""
         self.reader: Reads = node.readers.linearizable
-        """Where its reads go, by the database and the consistency that it chose."""
+        """The read path for the selected database and consistency level."""
         self.writer: Writes = node.forwarder
-        """Where its writes go, by the database."""
+        """The write path for the selected database."""
 
     def _run(self, commands: list[Argv], raw: bytes | None) -> None:
-        """It is the turn of ``commands``, at least one."""
+        """Execute ``commands`` (at least one), which are next in order."""
         raise NotImplementedError
 
     def _settle(self) -> None:
-        """Let single commands go their way at once, if nothing is under way."""
+        """Enable batching of unpipelined commands if nothing is in flight."""
         raise NotImplementedError
 
     def _protocol_error(self) -> None:
-        """All before the bytes that could not be understood is answered."""
+        """Report a protocol error. Called once all commands before the invalid input have been replied to."""
         raise NotImplementedError
 
     def _judge(self) -> None:
-        """Something about the client may have changed: decide anew which ways its commands take."""
+        """Recompute the read path, write path and fast-path eligibility after the client's state may have changed."""
         client = self.client
         eventual = self.node.eventual
         client.eventual = eventual is not None and client.db in eventual
@@ -102,7 +102,9 @@ class Turns(Outlet):
         self._lane = client.seat.lane = None
 
     def reconsider(self) -> None:
-        """:meth:`_judge` for callers that must go on if it fails, such as a change of users that is being applied."""
+        """Call :meth:`_select_paths` without raising, for callers that must continue, such as an ACL change
+        in apply.
+        """
         try:
             self._judge()
         except Exception as error:  # noqa: BLE001 -- ends this connection only
@@ -116,9 +118,9 @@ class Turns(Outlet):
             self.reader = self.node.readers.of(consistency)
         self.writer = self.node.forwarder
 
-    # ------------------------------------------------------------ tickets
+    # ------------------------------------------------------------ pending requests
     def _muted(self) -> bool:
-        """Whether CLIENT REPLY swallows the replies to what is started now."""
+        """Return whether CLIENT REPLY suppresses the next reply, consuming a pending SKIP."""
         client = self.client
         mute = not client.reply_on or client.reply_skip > 0
         if client.reply_skip:
@@ -127,7 +129,7 @@ class Turns(Outlet):
         return mute
 
     def completed(self, ticket: PipelineTicket) -> None:
-        """A ticket has its replies: send all that are next in order."""
+        """Handle a completed request: send every reply that is now next in order."""
         tickets = self._tickets
         if tickets[0] is not ticket:
             return
@@ -151,7 +153,7 @@ class Turns(Outlet):
             self.read(False)
 
     def read(self, wanted: bool) -> None:
-        """Go on with reading, or stop it."""
+        """Resume or pause reading from the socket."""
         self.reading = wanted
         if self.client.seat.socket >= 0:
             self.node.inlet.watch(self.client.seat.socket, wanted)
@@ -161,7 +163,7 @@ class Turns(Outlet):
             self.transport.pause_reading()
 
     def go_on(self, rest: bytes) -> None:
-        """The answer to a single command was written but for the rest. What came meanwhile is next."""
+        """Send ``rest``, the unwritten tail of an unpipelined reply, then process the input that arrived meanwhile."""
         self.client.seat.waits = self._blocked = False
         try:
             if rest and not self._closed:
@@ -171,27 +173,27 @@ class Turns(Outlet):
         except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
             self.abandon("reply", error)
 
-    # ------------------------------------------------------------ waiting
+    # ------------------------------------------------------------ blocking
     @property
     def has_ended(self) -> bool:
-        """The client has closed its half, and gets what is still to be answered."""
+        """Whether the client has half-closed the connection. Outstanding replies are still sent."""
         return self._ended
 
     def is_owed(self) -> bool:
-        """Whether the client has asked something that is not answered yet."""
+        """Return whether the client has a command that has not been replied to yet."""
         return bool(self._blocked or self._tickets or self._backlog or self.client.seat.under_way)
 
     def pause(self) -> None:
-        """Nothing else runs until :meth:`resume`."""
+        """Stop running commands until :meth:`resume` is called."""
         self._blocked = True
 
     def _block(self, commands: list[Argv], raw: bytes | None) -> None:
-        """Go on with ``commands`` when what is under way is answered."""
+        """Defer ``commands`` until the requests in flight have completed."""
         self._backlog.appendleft((commands, raw))
         self._blocked = True
 
     def resume(self) -> None:
-        """What blocked is over."""
+        """Unblock the connection and process its backlog."""
         self._blocked = False
         try:
             self._pump()
@@ -216,7 +218,9 @@ class Turns(Outlet):
     def later(
         self, command: Command, argv: Argv, convert: Callable[[Any], Reply]
     ) -> Callable[[Any, RaftKVError | None], None]:
-        """Block; the callback answers ``argv`` with the converted result, and lets the connection go on."""
+        """Block the connection. Return a callback that replies to ``argv`` with the converted result and
+        unblocks it.
+        """
         started = self.node.clock.monotonic()
         self._blocked = True
 
@@ -234,7 +238,7 @@ class Turns(Outlet):
 
     # ------------------------------------------------------------ one command
     def finish(self, command: Command, argv: Argv, started: float, value: Reply) -> None:
-        """Count and answer a stepped command."""
+        """Record a slow-path command and send its reply."""
         self.node.account.count(command, argv, started, value, self.client)
         self.reply(value)
         self.reconsider()
@@ -242,7 +246,7 @@ class Turns(Outlet):
             self.close()
 
     def command_failed(self, error: Exception) -> UnknownOutcomeError:
-        """The reply to a server command that raised unexpectedly. The connection closes once it is sent."""
+        """Return the reply to a server command that raised unexpectedly. The connection closes once it is sent."""
         containment.handle("command", error)
         self.client.closing = True
         return UnknownOutcomeError(
@@ -250,7 +254,7 @@ class Turns(Outlet):
         )
 
     def reply(self, value: Reply) -> None:
-        """Answer one stepped command, unless CLIENT REPLY says not to."""
+        """Send the reply to a slow-path command, unless CLIENT REPLY suppresses it."""
         if isinstance(value, RaftKVError):
             self.node.metrics.error(value.code)
         if self._muted():
@@ -262,7 +266,7 @@ class Turns(Outlet):
 
 
 class PipelineTicket(Ticket):
-    """Commands of one pipeline of one connection."""
+    """A pending request for the commands of one pipeline."""
 
     __slots__ = ("_connection", "client", "counts", "mute", "reply")
 
@@ -272,7 +276,7 @@ class PipelineTicket(Ticket):
         self, connection: Turns, commands: list[Argv] | None, count: int, raw: bytes | None,
         counts: dict[bytes, int] | None, *, mute: bool,
     ) -> None:  # fmt: skip
-        # Made for each pipeline: the fields of the base class are set here, to save a call.
+        # Hot path: set the base class fields directly to save a call.
         self.parsed = commands
         self.count = count
         self.raw = raw
@@ -319,7 +323,7 @@ class PipelineTicket(Ticket):
 
 
 class KeptTicket(PipelineTicket):
-    """Reads of a client that keeps what it reads."""
+    """A read request from a client with CLIENT TRACKING on."""
 
     __slots__ = ()
 
@@ -332,7 +336,7 @@ class KeptTicket(PipelineTicket):
 
 
 def note_reads(connection: Turns, commands: Iterable[Argv], *, here: bool = True) -> None:
-    """The client has read with these just now, and is told when that changes. ``here``: on the state of this node."""
+    """Track the keys that ``commands`` have just read. ``local`` says whether they were read from this node's state."""
     client, tracking = connection.client, connection.node.tracking
     found = ((lookup(argv), argv) for argv in map(unwrapped, commands))
     keys = [key for command, argv in found if not command.write for key in command.keys_of(argv)]

@@ -1,7 +1,7 @@
-"""A client of a node that recovers. It may introduce itself; every other command is answered ``-LOADING``, as Redis does.
+"""Serves connections while the node recovers. As in Redis, most commands get ``-LOADING``.
 
-Clients greet before they are used (HELLO, AUTH, SELECT, CLIENT SETNAME), and give up where that fails. What they have said
-of themselves holds when the node serves. Some ask INFO for ``loading``, and wait.
+Handshake commands (HELLO, AUTH, SELECT, CLIENT SETNAME) work, because client libraries give up if they fail. Their
+effect carries over when the node starts serving. INFO also works, because some clients poll its ``loading`` field.
 """
 
 from __future__ import annotations
@@ -29,23 +29,23 @@ from raftkv.server.telemetry import Metrics, Progress, internal_errors
 from raftkv.server.tls import certified_user
 
 GREETINGS: Final = frozenset({"HELLO", "AUTH", "SELECT", "CLIENT SETNAME", "CLIENT SETINFO", "CLIENT ID", "QUIT"})
-"""Commands about the connection alone."""
+"""Commands that affect only the connection, and are served during recovery."""
 STATEFUL: Final = frozenset({"connection", "transactions"})
-"""Groups of commands that say how later ones of the connection are meant,"""
+"""Command groups that change the meaning of a connection's later commands."""
 STATELESS: Final = frozenset({"PING", "ECHO", "WAIT", "WAITAOF"})
-"""but for these,"""
+"""Commands in those groups that do not."""
 CLUSTER_STATE: Final = frozenset({"READONLY", "READWRITE", "ASKING"})
-"""and these of another group."""
+"""Commands in other groups that also change the meaning of later commands."""
 
 
 class LoadingError(RaftKVError):
-    """The node recovers and serves nothing yet; nothing was done."""
+    """The node is still recovering. The command had no effect."""
 
     code = "LOADING"
 
 
 class StartingNode:
-    """As much of a node as greetings ask for."""
+    """A stand-in for the node during recovery, with just enough for the handshake commands."""
 
     def __init__(self, settings: Settings, metrics: Metrics, progress: Progress, guard: Guard) -> None:
         self.guard = guard
@@ -55,14 +55,14 @@ class StartingNode:
         self.replicator = self
 
     def status(self) -> ReplicationStatus:
-        """It follows, and knows nobody."""
+        """Return the status of a follower with no known leader."""
         return ReplicationStatus(
             node_id=self.settings.node_id, cluster_id=self.settings.cluster_id, role="follower", leader_id="", term=0,
             commit_index=0, applied_index=0, last_index=0, first_index=0, durable_index=0, snapshot_index=0, pending=0, halted="",
         )  # fmt: skip
 
     def info(self) -> Reply:
-        """What clients look for to know when to come again."""
+        """Return the INFO fields that clients poll to decide when to retry."""
         picture, mode = self.progress.picture(), "cluster" if self.settings.cluster_enabled else "standalone"
         share = 100 * picture.done / picture.total if picture.total else 0.0
         fields = {
@@ -74,31 +74,31 @@ class StartingNode:
 
 
 class Room(Protocol):
-    """Where clients wait (:class:`raftkv.server.connections.door.Door`)."""
+    """The interface that a :class:`LoadingConnection` needs from :class:`raftkv.server.connections.door.Door`."""
 
     node: StartingNode
 
     def entered(self, client: Waiting) -> None:
-        """A connection was made."""
+        """Register a new connection."""
         ...
 
     def left(self, client: Waiting) -> None:
-        """It has ended."""
+        """Unregister a closed connection."""
         ...
 
 
 class Waiting(asyncio.Protocol):
-    """One connection, until the node serves."""
+    """The protocol of a connection until the node is ready to serve."""
 
     def __init__(self, room: Room, limits: Limits, next_id: Callable[[], int]) -> None:
         self._room = room
         self._parser = RequestParser(limits)
         self._next_id = next_id
         self._misled = False
-        """Something was refused that commands to come may rest on."""
+        """Whether a command was rejected that later commands may depend on."""
         self._commands: deque[Argv] = deque()
         self._login: asyncio.Task[None] | None = None
-        """A password is being checked."""
+        """The password check in progress, if any."""
         self._serve: Callable[[Client | None], Any] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -144,7 +144,7 @@ class Waiting(asyncio.Protocol):
             self.transport.close()
 
     def _parsed(self, data: bytes) -> list[Argv]:
-        """With what was too large to be declared before the login."""
+        """Parse ``data``, along with any input that was over the limits before authentication."""
         if self.client.authenticated and self._parser.limits.unauthenticated:
             self._parser.authenticated()
             return self._parser.feed(data)
@@ -176,18 +176,20 @@ class Waiting(asyncio.Protocol):
             if command.full_name in GREETINGS:
                 reply: Reply = command.function(ServerContext(cast("Node", node), self.client), argv)
                 return reply
-        except RaftKVError as error:  # as the node would answer
+        except RaftKVError as error:  # the same error that the running node would give
             node.guard.note(self.client, error)
             return error
         self._misled = self._misled or _sets_state(command)
         return LoadingError(f"raftkv is loading its data from disk ({node.progress.picture()}); nothing was done")
 
     def pause_writing(self) -> None:
-        """It does not read its replies."""
+        """Disconnect a client that does not read its replies."""
         self.transport.abort()
 
     def hand_over(self, serve: Callable[[Client | None], Any]) -> None:
-        """To the node; one that is in the middle of a command, or of what it began with a refused one, is closed instead."""
+        """Hand the connection over to the node. Close it instead if it is mid-command or had a stateful command
+        rejected.
+        """
         if self._login is not None:
             self._serve = serve
             return

@@ -1,4 +1,4 @@
-"""RAFT.WATCH: every change to chosen keys, in the order of the log, from any entry on that the node still has."""
+"""RAFT.WATCH: streams changes to selected keys in log order, starting at any index that the node still has."""
 
 from raftkv.server.feed.past import Past
 from raftkv.server.feed.service import Feed

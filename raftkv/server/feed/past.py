@@ -1,7 +1,7 @@
-"""Changes that lie in the past.
+"""Reconstructs past changes for watchers that start at an earlier index.
 
-The log holds commands, not what they did, and keeping that too would make every write pay for watchers who may never
-come. So a forked child finds it out again: it loads an earlier state, and applies the entries since.
+The log stores commands, not their effects. Storing the effects too would make every write pay for watchers that may
+never connect. Instead, a forked child loads an earlier state and applies the entries that follow it.
 """
 
 from __future__ import annotations
@@ -39,24 +39,26 @@ from raftkv.offline.state import load_snapshot
 
 STEP_ENTRIES: Final = 256
 STEP_BYTES: Final = 1 << 20
-"""So much of the log is read in one turn of the event loop."""
+"""Maximum amount of the log read per event loop iteration."""
 HOLD_BYTES: Final = 1 << 30
-"""So much of it is kept, at most, for a child that has not read it yet."""
+"""Maximum log bytes retained for a child that has not read them yet."""
 
 _FRAME: Final = Struct(">QQ")
-"""Index and length: of an entry on the way to the child, of its changes on the way back. Index 0: why it gives up."""
+"""Frame header: (index, length). Frames carry entries to the child and changes back. Index 0 carries an error."""
 _decode = msgspec.msgpack.Decoder(list[Change]).decode
 
 
 class TooOldError(RaftKVError):
-    """This node cannot tell any more what happened then."""
+    """This node no longer has the history needed for the requested index."""
 
     code = "TOOOLD"
 
 
 @dataclass(frozen=True, order=True)
 class Way:
-    """To the state after entry ``index``, from where the log goes on: a snapshot, the archive, or nothing before it."""
+    """The source of the state after entry ``index``, where a replay starts: a snapshot, the archive, or an
+    empty state.
+    """
 
     index: int = 0
     snapshot: str = ""
@@ -64,7 +66,7 @@ class Way:
 
 
 class Past:
-    """Of one node; one replay at a time."""
+    """Replays past log entries in a child process. Runs one replay at a time."""
 
     def __init__(self, replica: Replica, snapshots: Path, archive: Path | None) -> None:
         self._replica = replica
@@ -73,7 +75,10 @@ class Past:
         self._unread = 0
 
     async def way_to(self, first: int) -> Way:
-        """Where a replay begins that shows entry ``first``. Raises TooOldError, or RaftKVError for unreadable files."""
+        """Return a base from which a replay can reach entry ``first``.
+
+        Raises TooOldError if there is none, or RaftKVError if files are unreadable.
+        """
         return await asyncio.to_thread(self._way_to, first, self._replica.core.log.first_index - 1)
 
     def _way_to(self, first: int, before_log: int) -> Way:
@@ -86,16 +91,19 @@ class Past:
             with told(str(self._archive)), suppress(ArchiveError):
                 if route(str(self._archive), OsFiles(), to_index=max(1, first - 1)).run.last >= before_log:
                     return Way(max(before_log, first - 1), archive=str(self._archive))
-        since = f"begins with entry {ways[0].index + 1}" if ways else "has no snapshot to begin with"
+        since = f"begins with entry {ways[0].index + 1}" if ways else "has no snapshot to start from"
         raise TooOldError(
-            f"entry {first} is too old: what this node can tell from its log {since}, and no archive of its own leads "
-            "there. Ask a node with archive_dir, or watch from now on and read the keys anew"
+            f"entry {first} is too old: this node's replayable history {since}, and it has no archive that covers "
+            "the entry. Use a node with archive_dir, or watch from now on and read the keys again"
         )
 
     async def changes(
         self, way: Way, first: int, last: int, interests: Interests[Any]
     ) -> AsyncGenerator[tuple[int, list[Change]], None]:
-        """Of the applied entries ``first`` to ``last``, by entry; the last one comes in any case. Raises RaftKVError."""
+        """Yield (index, changes) for the applied entries ``first`` to ``last``.
+
+        Entry ``last`` is yielded even if it has no changes. Raises RaftKVError.
+        """
         aborts = await self._aborts(way.index + 1)
         with told("a process that replays the log"):
             ours, theirs = socket.socketpair()
@@ -132,7 +140,7 @@ class Past:
         return aborts
 
     async def _feed(self, writer: asyncio.StreamWriter, first: int, last: int) -> None:
-        """Where this ends early, for whatever reason, the child says which entry it lacks."""
+        """Send log entries to the child. If this stops early for any reason, the child reports the missing entry."""
         log, self._unread = self._replica.core.log, first
         self._replica.retention.hold("watch", lambda: self._unread, HOLD_BYTES)
         try:
@@ -141,7 +149,7 @@ class Past:
                 self._unread = entries[-1][1] + 1
                 writer.write(b"".join(_framed(index, payload) for payload, index, _ in entries))
                 await writer.drain()
-                await asyncio.sleep(0)  # a child that keeps up would else keep the loop
+                await asyncio.sleep(0)  # drain() does not yield to the loop while the child keeps up
         finally:
             self._replica.retention.release("watch")
             writer.write_eof()
@@ -156,7 +164,7 @@ async def _next(reader: asyncio.StreamReader) -> tuple[int, list[Change]]:
         index, size = _FRAME.unpack(await reader.readexactly(_FRAME.size))
         body = await reader.readexactly(size)
     except asyncio.IncompleteReadError:
-        raise BusyError("its process has ended, perhaps for lack of memory") from None
+        raise BusyError("the replay process exited, perhaps for lack of memory") from None
     if not index:
         raise BusyError(body.decode())
     return index, _decode(body)
@@ -164,10 +172,10 @@ async def _next(reader: asyncio.StreamReader) -> tuple[int, list[Change]]:
 
 # ------------------------------------------------------------------ in the child
 def _replay(parent: socket.socket, way: Way, first: int, last: int, interests: Interests[Any], aborts: Aborts) -> None:
-    logging.disable()  # scripts have said it once
+    logging.disable()  # scripts have already logged their output once
     try:
         machine, archived = _begin(way, first, aborts)
-        gc.freeze()  # what was inherited stays untouched, what the entries leave is collected
+        gc.freeze()  # leave inherited objects untouched; collect only garbage from the replay
         gc.enable()
         changes = Changes(machine, interests)
         index, observes = way.index, False
@@ -184,11 +192,11 @@ def _replay(parent: socket.socket, way: Way, first: int, last: int, interests: I
         raise RaftKVError(f"entry {index + 1} cannot be read from the log")
     except RaftKVError as error:
         parent.sendall(_framed(0, error.message.encode(errors="replace")))
-        signal.pause()  # to end with entries unread would reset the connection, and lose the reason
+        signal.pause()  # exiting with unread input would reset the connection and lose the error
 
 
 def _begin(way: Way, first: int, aborts: Aborts) -> tuple[StateMachine, Iterator[tuple[int, bytes]]]:
-    """A state before entry ``first``, and the entries between it and the log."""
+    """Return a state before entry ``first``, and the archived entries between that state and the log."""
     if way.archive:
         point = of_archive(way.archive, Target(index=max(1, first - 1)), aborts=aborts)  # entry 1 changes nothing
         return point.machine, _archived(way, Place(point.index, point.term))

@@ -1,10 +1,10 @@
-"""Who watches which keys at this node, and how far each has been told.
+"""Tracks this node's watchers and delivers key changes to them.
 
-A message holds all that one entry has changed, so the index of the last message is all that a client needs to go on,
-at any node. Whenever this node cannot tell the next change, it ends the watch: there is never a gap.
+Each message contains all the changes of one log entry, so a client can resume on any node from the index of its last
+message. The stream never has gaps: if this node cannot deliver the next change, it ends the watch.
 
-A watcher who begins in the past waits for the next replay, which serves all who wait then. What happens during it is
-held back, and follows.
+A watcher that starts in the past waits for the next replay, which serves all watchers waiting at that time. Changes
+applied during the replay are buffered and sent after it.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from raftkv.server.feed.past import Past, Way
 from raftkv.server.telemetry import contain
 
 PROGRESS_S: Final = 0.5
-"""How often a watcher hears how far the log is, which also tells it that the node lives."""
+"""The interval between progress messages, which report the applied index and double as heartbeats."""
 LEADERLESS_S: Final = 3.0
-"""A node without a leader may be cut off from changes. An election is over sooner, and ends no watch."""
+"""Watches end after this long without a leader, as the node may be partitioned. An ordinary election is shorter."""
 STUCK_S: Final = 5.0
-"""Who takes nothing of a replay for so long holds the others up, and is disconnected."""
+"""A client that reads nothing for this long during a replay is disconnected, because it delays the other watchers."""
 CHANGE_BYTES: Final = 100
-"""In a message, besides key and value, at most."""
+"""An upper bound on the size of a change in a message, excluding its key and value."""
 
 
 @dataclass(slots=True, eq=False)
@@ -43,14 +43,14 @@ class Watcher:
     client: Client
     interests: frozenset[Interest]
     told: int
-    """It has been sent all changes up to this entry."""
+    """The index up to which all changes have been sent."""
     is_live: bool = False
     held: bytearray | None = None
-    """Messages that follow the replay that it is in."""
+    """Live messages buffered until the watcher's replay has finished."""
 
 
 class Feed:
-    """Of one node."""
+    """Serves RAFT.WATCH for the clients of this node."""
 
     def __init__(
         self, raft: RaftNode, machine: StateMachine, past: Past, settings: Callable[[], Settings],
@@ -67,7 +67,7 @@ class Feed:
         self._changes = Changes(machine, self._interests, lambda: soon(self._tell), self._on_gap)
         self._observer = ContainedObserver(self._changes, self._on_failure)
         self._failed = False
-        """A change may have been missed."""
+        """Whether a change may have been missed."""
         self._replays: asyncio.Task[None] | None = None
         self._progress_at = self._led_at = 0.0
 
@@ -75,13 +75,16 @@ class Feed:
     def _applied(self) -> int:
         return self._raft.replica.core.applied
 
-    # ------------------------------------------------------------ who
+    # ------------------------------------------------------------ registration
     async def watch(self, client: Client, interests: Iterable[Interest], first: int | None) -> int:
-        """Tell of entry ``first`` (None: the next) and all that follow; the index before it. After a read barrier."""
+        """Start a watch at entry ``first`` (None: the next entry) and return the index before it.
+
+        Call this after a read barrier.
+        """
         if first is None:
             first = self._applied + 1
         elif first > self._applied + 1:
-            raise CommandError(f"the log ends with entry {self._applied}: FROM {first} is no index of this cluster")
+            raise CommandError(f"the log ends with entry {self._applied}: FROM {first} is not an index of this cluster")
         elif first <= self._applied:
             await self._past.way_to(first)
         watcher = Watcher(client, frozenset(interests), first - 1, is_live=first > self._applied)
@@ -93,7 +96,7 @@ class Feed:
         return watcher.told
 
     def forget(self, client: Client) -> bool:
-        """Tell it no more; whether it watched."""
+        """Remove the client's watch. Return whether it had one."""
         watcher = self._watchers.pop(client.id, None)
         if watcher is not None:
             client.follows, watcher.held = False, None
@@ -107,10 +110,10 @@ class Feed:
                 self.forget(one.client)
                 one.client.write(encode(Push([b"unwatched", one.told, str(error).encode(errors="replace")]), 3))
 
-    # ------------------------------------------------------------ the present
+    # ------------------------------------------------------------ live changes
     def _tell(self) -> None:
-        if self._raft.replica.core.halted:  # perhaps in the middle of an entry, whose half must not pass for all of it
-            self._end(self._watchers.values(), NoLeaderError("this node has halted; go on at another"))
+        if self._raft.replica.core.halted:  # possibly mid-entry; a partial entry must not be delivered as complete
+            self._end(self._watchers.values(), NoLeaderError("this node has halted; resume on another node"))
         if self._failed:
             self._fail_all()
         with contain("listener", self._fail_all):
@@ -126,27 +129,27 @@ class Feed:
         elif watcher.held is not None and len(watcher.held) + _size(changes) <= limit:
             watcher.held += _message(index, changes)
         else:
-            watcher.held = None  # the next replay brings it
+            watcher.held = None  # the next replay delivers these changes
 
     def _on_failure(self) -> None:
-        """Collecting changes raised in the middle of an entry. The watches end when that entry is applied."""
+        """Handle an exception raised while collecting changes mid-entry. The watches end once that entry is applied."""
         if not self._failed:
             self._failed = True
             self._soon(self._tell)
 
     def _fail_all(self) -> None:
         self._failed = False
-        self._end(self._watchers.values(), RaftKVError("internal error: changes may be missing; go on with FROM"))
+        self._end(self._watchers.values(), RaftKVError("internal error: changes may be missing; resume with FROM"))
 
     def _send(self, watcher: Watcher, index: int, changes: list[Change]) -> None:
         settings, unread, size = self._settings(), watcher.client.buffers()[1], _size(changes)
         if size > settings.client_output_buffer_limit:
             self._end([watcher], CommandError(
                 f"the changes of entry {index} take {size} bytes, client_output_buffer_limit is "
-                f"{settings.client_output_buffer_limit}; raise it, or watch from now on and read the keys anew"
+                f"{settings.client_output_buffer_limit}; raise it, or watch from now on and read the keys again"
             ))  # fmt: skip
         elif watcher.is_live and unread > settings.pubsub_output_buffer_limit:
-            self._end([watcher], BusyError("unread changes are above pubsub_output_buffer_limit; go on with FROM"))
+            self._end([watcher], BusyError("unread changes are above pubsub_output_buffer_limit; resume with FROM"))
         else:
             watcher.told = index
             watcher.client.write(_message(index, changes))
@@ -155,11 +158,11 @@ class Feed:
         self._tell()
         self._end(
             self._watchers.values(),
-            BusyError("this node has replaced its state; go on with FROM, here or at another node"),
+            BusyError("this node has replaced its state; resume with FROM on any node"),
         )
 
     def step(self, now: float) -> None:
-        """Now and then."""
+        """Send progress messages, and end all watches if there has been no leader for too long. Called periodically."""
         if self._raft.leader_id:
             self._led_at = now
         if not self._watchers or now < self._progress_at:
@@ -167,11 +170,11 @@ class Feed:
         self._progress_at = now + PROGRESS_S
         self._tell()
         if now - self._led_at > LEADERLESS_S:
-            self._end(self._watchers.values(), NoLeaderError("this node follows no leader; go on at another"))
+            self._end(self._watchers.values(), NoLeaderError("this node has no leader; resume on another node"))
         for one in [one for one in self._watchers.values() if not one.client.buffers()[1]]:
             self._send(one, self._applied if one.is_live else one.told, [])
 
-    # ------------------------------------------------------------ the past
+    # ------------------------------------------------------------ replay
     async def _replay_all(self) -> None:
         with contain("listener", self._fail_all):
             await self._catch_up()
@@ -187,7 +190,7 @@ class Feed:
             try:
                 await self._replay(way, told + 1, behind)
             except RaftKVError as error:
-                self._end(behind, BusyError(f"the replay failed: {error.message}; go on at another node"))
+                self._end(behind, BusyError(f"the replay failed: {error.message}; resume on another node"))
 
     async def _replay(self, way: Way, first: int, watchers: list[Watcher]) -> None:
         self._tell()
@@ -212,7 +215,7 @@ class Feed:
                 one.told, one.held, one.is_live = self._applied, None, True
 
     async def stop(self) -> None:
-        """The node stops."""
+        """Cancel any replay in progress."""
         if self._replays is not None:
             self._replays.cancel()
             await asyncio.gather(self._replays, return_exceptions=True)

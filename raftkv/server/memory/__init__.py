@@ -1,4 +1,4 @@
-"""Memory that ends: what the data takes, how much it may, and which keys have to go."""
+"""``maxmemory``: memory accounting, the limit, and eviction."""
 
 from raftkv.server.memory.budget import SLACK_BYTES_MIN, Budget
 from raftkv.server.memory.keeper import MEMORY_MARK, MemoryKeeper

@@ -1,11 +1,11 @@
-"""What a node's data takes and may take, and the orders (:mod:`raftkv.machine.memory`) that follow if it leads.
+"""Tracks memory usage against the limit, and computes the leader's memory directives (:mod:`raftkv.machine.memory`).
 
-Redis makes room before each command; this does before each log entry, and in that same entry, so that eviction costs no
-round trip and no sync. A ceiling (:mod:`raftkv.machine.growth`) bounds what the entry itself adds. It
-knows neither clock nor network.
+Redis evicts before each command. raftkv evicts before each log entry, and puts the eviction into that same entry, so it
+costs no extra round trip or fsync. A ceiling (:mod:`raftkv.machine.growth`) bounds what the entry itself adds. This
+module uses neither the clock nor the network.
 
-Linearizable and eventual databases each evict their own keys. Of the memory that is left for evictable keys, each kind
-is entitled to half, and may use whatever the other does not.
+Linearizable and eventual databases each evict their own keys. Each kind is entitled to half of the memory available for
+evictable keys, and may use whatever the other does not.
 """
 
 from __future__ import annotations
@@ -27,25 +27,31 @@ from raftkv.store.usage import Usage
 from raftkv.versions import LATEST, V4
 
 KEYS_A_STEP: Final = 8192
-"""Of those that are there when counting begins, so many are counted at once."""
+"""The number of existing keys measured per step when accounting starts."""
 BYTES_A_STEP: Final = 512 * 1024
-"""Under a limit that was lowered, an entry frees so much more than was added."""
+"""After the limit is lowered, each entry frees this many bytes more than were added."""
 AHEAD_SHARE: Final = 256
 AHEAD_BYTES_MAX: Final = 64 * 1024
-"""An eviction frees at least one in so many bytes of the limit, or so many: small entries share its fixed cost."""
+"""An eviction frees at least min(limit / AHEAD_SHARE, AHEAD_BYTES_MAX), to spread its fixed cost over small entries."""
 BYTES_AN_ELEMENT: Final = 16
-"""For so many bytes of commands, one element of the large values that they have changed is weighed."""
+"""One element of the modified large values is measured for every this many bytes of commands."""
 SLACK_SHARE: Final = 64
 SLACK_SHARE_EVICTING: Final = 8
 SLACK_BYTES_MIN: Final = 256 * 1024
-"""The ceiling lies one in so many bytes above the limit, and at least so many. It is renewed when it is off by half of
-that, so most entries carry no order. Evicting policies get more: their victims are better chosen by the next entry."""
+"""The ceiling is limit / SLACK_SHARE above the limit, and at least SLACK_BYTES_MIN.
+
+It is renewed only when it is off by half that slack, so most entries carry no directive. Evicting policies get more
+slack, because the next entry can choose better victims.
+"""
 ROOM_BYTES_MAX: Final = 1 << 60
 MINUTE_MS: Final = 60_000
 
 
 class Budget:
-    """``views`` are the eventual databases; ``available`` is what a percentage is of."""
+    """A node's memory usage and limit.
+
+    ``views`` returns the eventual databases. ``available`` is the base of a limit given as a percentage.
+    """
 
     def __init__(
         self,
@@ -61,27 +67,27 @@ class Budget:
         self._rng = rng
         self.available = available
         self.usages: dict[int, Usage] = {}
-        """By the number of the database; none while nothing is counted."""
+        """Usage by database number; empty while accounting is off."""
         self.used = self.peak = self.limit = 0
         self.eventual_used = 0
         """The part of :attr:`used` that is in eventual databases."""
         self.eventual_evicts = False
         """Whether this node may delete keys of eventual databases now. Their service sets it."""
         self.complete = True
-        """All keys are in :attr:`used`."""
+        """Whether :attr:`used` includes all keys."""
         self._others = 0
         self._freeing = 0
-        """Bytes of the evictions that are on their way."""
+        """The bytes that proposed but not yet applied evictions will free."""
         self._backlog: int | None = None
-        """Bytes above the limit that were left for later entries; None: all that are."""
+        """The bytes above the limit that were deferred to later entries; None means the whole excess."""
         self.read_settings()
 
     # ------------------------------------------------------------ settings
     def read_settings(self) -> None:
-        """This node's own, and in their place those that CONFIG SET has given to the cluster."""
+        """Load this node's settings, overridden by the cluster-wide values from CONFIG SET."""
         settings, given = self._own, self._machine.memory.settings
         for name in CLUSTER_WIDE:
-            with suppress(KeyError, ConfigError):  # the latter: a value that only a later version knows
+            with suppress(KeyError, ConfigError):  # ConfigError: a value that only a later version understands
                 settings = change(settings, name, given[name.encode()].decode(errors="replace"))
         self.settings = settings
         self.own_limit = Limit.in_bytes(settings.maxmemory, self.available)
@@ -91,7 +97,9 @@ class Budget:
             self._instruct(one)
 
     def heed(self, others: int) -> None:
-        """The lowest limit of the other members (0: none). Each holds all data, so the lowest of all counts."""
+        """Set the lowest limit among the peers (0: none). Every member holds all the data, so the lowest
+        limit applies.
+        """
         limit = min(filter(None, (self.own_limit, others)), default=0)
         if limit != self.limit:
             self._backlog = None
@@ -99,7 +107,7 @@ class Budget:
 
     @property
     def counts(self) -> bool:
-        """Whether sizes and uses of keys are noted; if not, no command pays for any of this."""
+        """Whether key sizes and accesses are tracked. If not, commands pay nothing for memory accounting."""
         return bool(self.limit) or self.evicts
 
     @property
@@ -108,7 +116,7 @@ class Budget:
 
     @property
     def warns(self) -> bool:
-        """More than ``memory_warning_threshold`` of the limit is used."""
+        """Whether usage exceeds ``memory_warning_threshold`` percent of the limit."""
         return 0 < self.limit * self.settings.memory_warning_threshold < 100 * self.used
 
     def _instruct(self, usage: Usage) -> None:
@@ -116,9 +124,9 @@ class Budget:
         ledger.by_frequency = settings.maxmemory_policy.endswith("lfu")
         ledger.log_factor, ledger.decay_ms = settings.lfu_log_factor, settings.lfu_decay_time * MINUTE_MS
 
-    # ------------------------------------------------------------ counting
+    # ------------------------------------------------------------ accounting
     def look(self, now_ms: int, effort: int = 0) -> None:
-        """Bring :attr:`used` up to date. Keys that are used from now on were used at ``now_ms``."""
+        """Bring :attr:`used` up to date, and use ``now_ms`` as the time of subsequent key accesses."""
         self.eventual_used = 0
         if not self.counts:
             for one in self.usages.values():
@@ -156,7 +164,7 @@ class Budget:
 
     @property
     def ahead(self) -> int:
-        """The least that an eviction frees."""
+        """The minimum number of bytes that an eviction frees."""
         return min(self.limit // AHEAD_SHARE, AHEAD_BYTES_MAX)
 
     @property
@@ -164,7 +172,9 @@ class Budget:
         return self.used - self._freeing - self.limit
 
     def _evictable(self, *, eventual: bool) -> int:
-        """Bytes that one kind of database could free. Keys with a deadline are taken to be of average size."""
+        """Return the bytes that one kind of database could free, assuming that keys with a TTL have the
+        average size.
+        """
         if not (self.limit and self.evicts) or (eventual and not (self.eventual_evicts and self.complete)):
             return 0
         expiring, total = self.settings.maxmemory_policy.startswith("volatile"), 0
@@ -175,7 +185,7 @@ class Budget:
         return total if eventual else max(total - self._freeing, 0)
 
     def _above_share(self, *, eventual: bool) -> int:
-        """Evictable bytes that one kind holds beyond its half."""
+        """Return the evictable bytes that one kind of database holds beyond its half."""
         own, other = self._evictable(eventual=eventual), self._evictable(eventual=not eventual)
         return max(own - max(own + other - self._above, 0) // 2, 0)
 
@@ -191,9 +201,9 @@ class Budget:
 
     @property
     def eventual_room(self) -> int:
-        """Bytes that eventual databases may still take under a limit; negative when their writes are refused.
+        """The bytes that eventual databases may still use under a limit; negative when their writes are rejected.
 
-        If they have nothing to evict, a leader that evicts other keys gets a little time.
+        If they have nothing to evict, a small allowance gives the leader time to evict linearizable keys.
         """
         if self.eventual_can_evict:
             return max(self.limit - self.used, 0) + self.slack
@@ -202,7 +212,7 @@ class Budget:
 
     @property
     def excess(self) -> int:
-        """Bytes above the limit that linearizable databases have to free, and that nothing is being done about."""
+        """The bytes above the limit that linearizable databases must free, beyond the evictions already proposed."""
         if not self.limit or self._above <= 0:
             return 0
         if not self.eventual_can_evict:
@@ -212,7 +222,7 @@ class Budget:
     # ------------------------------------------------------------ the leader
     @property
     def is_due(self) -> bool:
-        """Whether there would be orders."""
+        """Whether the leader has directives to propose."""
         if not self.complete:
             return False
         if not self._machine.memory.full:
@@ -222,7 +232,10 @@ class Budget:
     def orders(
         self, now_ms: int, entry_bytes: int, version: int = LATEST
     ) -> tuple[list[Group], Callable[[], None]] | None:
-        """What has to come first in the next entry, of ``version``, and what to call when that was applied or has failed."""
+        """Return the groups to put first in the next entry, and a callback for when it has been applied or has failed.
+
+        ``version`` is the cluster version of that entry. Return None if there are no directives.
+        """
         self.look(now_ms, entry_bytes // BYTES_AN_ELEMENT)
         groups, victims = self._make_room() if self.complete else ([], None)
         groups += self._renew_ceiling(version)
@@ -245,7 +258,10 @@ class Budget:
         return groups, victims
 
     def _renew_ceiling(self, version: int) -> list[Group]:
-        """The order for a new ceiling, unless the one in force is close enough. Keys not counted yet make it too high."""
+        """Return a directive for a new ceiling, unless the current one is close enough.
+
+        The ceiling is too high while some keys have not been measured yet.
+        """
         memory, policy = self._machine.memory, self.settings.maxmemory_policy
         headroom = memory.headroom
         if not self.limit or version < V4:
@@ -258,7 +274,7 @@ class Budget:
         return [capping(memory.revision, self._machine.runner.growth.grown + room, evictable)]
 
     def victims(self, *, eventual: bool = False) -> Victims:
-        """A new choice among the keys of one kind of database."""
+        """Start a new selection of eviction victims in one kind of database."""
         usages = {number: one for number, one in self.usages.items() if one.database.eventual == eventual}
         return Victims(usages, self.settings.maxmemory_policy, self.settings.maxmemory_samples, self._rng)
 

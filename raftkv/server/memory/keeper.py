@@ -1,7 +1,7 @@
-"""A node's :class:`Budget` at work: in the leader's entries, and between the members.
+"""Enforces a node's :class:`MemoryBudget`: adds evictions to the leader's entries and exchanges reports with peers.
 
-Reads make no log entry. So each member tells all others, ten times a second, which keys it has read and what its limit
-is. A report that is lost makes the choice of victims a little worse, and nothing else.
+Reads create no log entries, so ten times a second each member sends its peers the keys that it has read, and its memory
+limit. A lost report only makes the choice of eviction victims slightly worse.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from raftkv.server.writes import Preface, Proposer, Ticker
 from raftkv.versions import V3
 
 MEMORY_MARK: Final = b"M"
-"""Begins each report."""
+"""The type prefix of a memory report."""
 ELEMENTS_A_STEP: Final = 20_000
-"""Of large values that have changed, so many are weighed ten times a second."""
+"""The number of elements of modified large values that are measured per step (ten times a second)."""
 WARN_AGAIN_S: Final = 60.0
-"""A trouble is told again when it was over for so long."""
+"""A warning is logged again only after its condition has been clear for this long."""
 _TROUBLES: Final = {1: "memory is above memory_warning_threshold", 2: "memory is full: writes are refused"}
 PROCESS_BYTES: Final = 128 * MIB
-"""About what a busy node takes beside its data."""
+"""The approximate memory overhead of a busy node, besides its data."""
 
 
 class _Report(msgspec.Struct, array_like=True):
     limit: Annotated[int, msgspec.Meta(ge=0)]
     revision: int
-    """Of the cluster's settings, as the sender knows them: a limit that follows from others than ours does not count."""
+    """The sender's revision of the cluster settings. Its limit is ignored unless the revision matches ours."""
     reads: dict[int, tuple[list[bytes], bytes]]
     """By database: keys, and their counters."""
 
@@ -59,7 +59,7 @@ class MemoryKeeper:
         self._log = log
         self._loop = asyncio.get_running_loop()
         self._limits: dict[str, int] = {}
-        """Of the members that can be reached."""
+        """The limits of the reachable peers."""
         self._busy = False
         self._trouble, self._troubled_at = 0, 0.0
         self._announced: object = (0, "noeviction")
@@ -78,7 +78,7 @@ class MemoryKeeper:
         self._soon()
 
     def step(self) -> None:
-        """Ten times a second."""
+        """Update usage, send the report and log warnings. Called ten times a second."""
         self._work(ELEMENTS_A_STEP)
         if self._budget.counts:
             self._report()
@@ -88,7 +88,7 @@ class MemoryKeeper:
         self._loop.call_soon(self._work)
 
     def _work(self, effort: int = 0) -> None:
-        """What cannot wait for a client to write. It goes on by itself until all is done."""
+        """Measure keys and evict without waiting for a client write. Reschedules itself until nothing is left to do."""
         budget = self._budget
         budget.look(self._now_ms, effort)
         governs = budget.counts or self._memory.full or self._memory.headroom is not None
@@ -100,7 +100,7 @@ class MemoryKeeper:
             self._loop.call_soon(self._go_on, None, None)
         elif self._leads and budget.is_due:
             self._busy = True
-            self._ticker.tick(self._go_on)  # an entry for the orders to stand in
+            self._ticker.tick(self._go_on)  # an empty entry to carry the directives
 
     def _go_on(self, _result: object, error: RaftKVError | None) -> None:
         self._busy = False
@@ -110,7 +110,9 @@ class MemoryKeeper:
     # ------------------------------------------------------------ the leader
     @property
     def _leads(self) -> bool:
-        """And has applied all that former leaders did: until then, its figures are of the past."""
+        """Whether this node leads and has applied all entries of earlier terms. Until then its usage figures
+        are stale.
+        """
         core = self._raft.replica.core
         return core.is_leader and core.log.term_at(core.applied) == core.term and self._proposer.version >= V3
 
@@ -118,11 +120,14 @@ class MemoryKeeper:
         return self._budget.orders(self._now_ms, entry_bytes, self._proposer.version) if self._leads else None
 
     def allows(self, in_flight_bytes: int) -> bool:
-        """Entries on their way are not counted yet, and small keys take several times the bytes of their commands."""
+        """Return whether another entry may be proposed with ``in_flight_bytes`` still unapplied.
+
+        Entries in flight are not counted yet, and small keys use several times the bytes of their commands.
+        """
         budget = self._budget
         return not budget.limit or 8 * in_flight_bytes < max(budget.limit - budget.used, budget.limit // 16)
 
-    # ------------------------------------------------------------ other members
+    # ------------------------------------------------------------ peers
     def _report(self) -> None:
         reads = {number: one.ledger.take_reads() for number, one in self._budget.usages.items() if one.ledger}
         data = MEMORY_MARK + msgspec.msgpack.encode(_Report(self._budget.own_limit, self._memory.revision, reads))
@@ -131,11 +136,11 @@ class MemoryKeeper:
                 self._raft.send_application(peer, data)
 
     def on_message(self, peer: str, data: bytes) -> None:
-        """A member's report. Raises ProtocolError for what no node of this version sends."""
+        """Handle a peer's report. Raises ProtocolError if it is malformed."""
         try:
             report = _decode(data[len(MEMORY_MARK) :])
         except msgspec.DecodeError as error:
-            msg = f"report on memory of {len(data)} bytes cannot be read ({error})"
+            msg = f"memory report of {len(data)} bytes cannot be read ({error})"
             raise ProtocolError(msg) from error
         self._heed(peer, report.limit if report.revision == self._memory.revision else 0)
         for number, usage in self._budget.usages.items():
@@ -150,7 +155,7 @@ class MemoryKeeper:
         self._limits[peer] = limit
         self._budget.heed(min(filter(None, self._limits.values()), default=0))
 
-    # ------------------------------------------------------------ the log of the process
+    # ------------------------------------------------------------ logging
     def _tell_operator(self) -> None:
         budget, now = self._budget, self._monotonic()
         limit, policy = budget.limit, budget.settings.maxmemory_policy

@@ -1,4 +1,4 @@
-"""How much memory this process may have before the system ends it."""
+"""Finds how much memory this process may use before the OOM killer stops it."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from pathlib import Path, PurePosixPath
 
 
 def memory_available(root: Path = Path("/")) -> int:
-    """The machine's, or the lowest limit of a control group (version 1 or 2) that this process is in."""
+    """Return the machine's physical memory or this process's lowest cgroup (v1 or v2) limit, whichever is smaller."""
     limits = [int(text) for text in map(_text, _limit_files(root)) if text.isdigit()]
     return min([os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), *limits])
 
 
 def _limit_files(root: Path) -> Iterator[Path]:
-    """Of its own group and all above. A container may see its own as the top one, whatever it is called."""
+    """Yield the limit files of this process's cgroup and its ancestors. A container may see its own as the root."""
     for line in _text(root / "proc/self/cgroup").splitlines():
         _, controllers, name = line.split(":", 2)
         group = PurePosixPath(name.lstrip("/"))

@@ -1,6 +1,6 @@
-"""Which keys have to go: for each that must, ``samples`` are drawn by chance, and the coldest of all drawn are taken.
+"""Selects keys to evict: draws ``samples`` random keys per victim, and takes the coldest of the whole sample.
 
-Redis evicts one key at a time and keeps the next best in a pool, which comes to the same.
+Redis evicts one key at a time and keeps the runners-up in a pool, which is equivalent.
 """
 
 from __future__ import annotations
@@ -16,22 +16,24 @@ from raftkv.store.weights import DEADLINE_BYTES
 
 T = TypeVar("T")
 Row: TypeAlias = tuple[int, int, bytes]
-"""How cold, size, key."""
+"""(coldness, size, key)."""
 
 SAMPLES_MAX: Final = 64
 POOL: Final = 8
-"""Keys are drawn for at least so many victims, or one in a few would be a key that is much in use."""
+"""Samples are drawn for at least this many victims. With fewer, hot keys would be evicted too often."""
 
 
 class Victims:
-    """One choice, among the databases of ``usages``. The chosen are :attr:`Usage.doomed` until :meth:`release`."""
+    """One selection of victims from the databases in ``usages``. They stay in :attr:`Usage.doomed` until
+    :meth:`release`.
+    """
 
     def __init__(self, usages: Mapping[int, Usage], policy: str, samples: int, rng: Random) -> None:
         which, _, self._order = policy.partition("-")
         self.expiring = which == "volatile"
         self.keys: dict[int, list[bytes]] = {}
         self.freed = 0
-        """Bytes."""
+        """The bytes that evicting the selected keys will free."""
         self._usages = {number: one for number, one in usages.items() if self._order and self._candidates(one)}
         self._key_bytes = {number: one.key_bytes for number, one in self._usages.items()}
         self._samples = 1 if self._order == "random" else min(samples, SAMPLES_MAX)
@@ -39,7 +41,7 @@ class Victims:
 
     @property
     def possible(self) -> bool:
-        """The policy allows to evict some key."""
+        """Whether the policy allows any key to be evicted."""
         return bool(self._usages)
 
     def _candidates(self, usage: Usage) -> int:
@@ -47,7 +49,7 @@ class Victims:
         return database.expires_count if self.expiring else database.size
 
     def choose(self, wanted: int, most: int | None = None) -> None:
-        """Until so many bytes are :attr:`freed`, ``most`` keys are chosen, or no key is left that may go."""
+        """Select keys until ``wanted`` bytes are :attr:`freed`, ``most`` keys are selected, or no candidate is left."""
         usages = self._usages.values()
         if not usages:
             return
@@ -70,14 +72,14 @@ class Victims:
                 self._take(number, rows, wanted)
 
     def take(self, order: Iterable[tuple[int, bytes]], wanted: int, most: int) -> None:
-        """Like :meth:`choose`, but take the first keys of ``order``, which names their databases, too."""
+        """Like :meth:`choose`, but take the (database, key) pairs from the front of ``order``."""
         for number, key in islice(order, most):
             if self.freed >= wanted:
                 return
             self._take(number, [(0, self._usages[number].ledger.row(key)[0], key)], wanted)
 
     def _first(self, found: dict[int, list[Row]], count: int) -> list[tuple[int, list[Row]]]:
-        """The ``count`` that go first, in that order, as runs of the same database."""
+        """Return the ``count`` best victims in eviction order, grouped into runs from the same database."""
         if len(found) == 1:
             return [(number, self._ordered(rows)[:count]) for number, rows in found.items()]
         mixed = self._ordered([(row[0], number, row) for number, rows in found.items() for row in rows])
@@ -91,7 +93,7 @@ class Victims:
         return rows
 
     def _draw(self, usage: Usage, share: float, most: int) -> list[Row]:
-        """Of that ``share`` of a database's candidates at least the ``most`` coldest."""
+        """Sample the fraction ``share`` of a database's candidates, and return at least the ``most`` coldest."""
         database, ledger = usage.database, usage.ledger
         count = int(share * self._candidates(usage) + self._rng.random())
         if self._order == "ttl":
@@ -115,6 +117,6 @@ class Victims:
             self.freed = freed
 
     def release(self) -> None:
-        """They are gone, or will not go."""
+        """Unmark the selected keys, once they have been evicted or the eviction has failed."""
         for number, keys in self.keys.items():
             self._usages[number].doomed.difference_update(keys)

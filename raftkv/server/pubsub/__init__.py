@@ -1,4 +1,4 @@
-"""Channels: what one client publishes, whoever has subscribed is told, at whatever node it is."""
+"""Cluster-wide pub/sub: a message published on any node reaches the subscribers on all nodes."""
 
 from raftkv.server.pubsub.notifications import Notifications
 from raftkv.server.pubsub.others import CHANNELS_MARK, Others

@@ -1,4 +1,4 @@
-"""Names to listen to: of channels, patterns of them, and sharded channels, a world of their own."""
+"""A table of subscription names. Channels, patterns and shard channels have separate namespaces."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ KINDS: Final[tuple[Kind, ...]] = (CHANNEL, PATTERN, SHARD)
 
 
 class Names(Generic[T]):
-    """Something for each name that somebody listens to."""
+    """Maps each subscribed channel or pattern to a value."""
 
     def __init__(self) -> None:
         self.of: tuple[dict[bytes, T], ...] = tuple({} for _ in KINDS)
-        """By kind."""
+        """One mapping per subscription type."""
         self._matchers: dict[bytes, Matcher] = {}
 
     def put(self, kind: Kind, name: bytes, value: T) -> None:
-        """Raises CommandError, and changes nothing, for a pattern that is too long."""
+        """Store a value. Raises CommandError, without changing anything, if a pattern is too long."""
         if kind == PATTERN and name not in self._matchers:
             self._matchers[name] = compile_glob(name)
         self.of[kind][name] = value
 
     def drop(self, kind: Kind, name: bytes) -> None:
-        """A name that is not there is ignored."""
+        """Remove a name if it is present."""
         self.of[kind].pop(name, None)
         if kind == PATTERN:
             self._matchers.pop(name, None)
 
     def matching(self, kind: Kind, channel: bytes) -> list[T]:
-        """The values of a channel and of the patterns that match it."""
+        """Return the values of a channel and of the patterns that match it."""
         found = [self.of[kind][channel]] if channel in self.of[kind] else []
         if kind == CHANNEL and self._matchers:
             found += [value for _, value in self.patterns_of(channel)]
         return found
 
     def patterns_of(self, channel: bytes) -> Iterator[tuple[bytes, T]]:
-        """Those that match ``channel``."""
+        """Yield (pattern, value) for the patterns that match ``channel``."""
         for pattern, matches in self._matchers.items():
             if matches(channel):
                 yield pattern, self.of[PATTERN][pattern]

@@ -1,4 +1,4 @@
-"""Keyspace notifications: changes that this node applies, as messages to its own subscribers."""
+"""Keyspace notifications: publishes the changes that this node applies to its local subscribers."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from raftkv.server.clients import ContainedObserver
 from raftkv.server.pubsub.service import PubSub
 
 _ALL: Final = frozenset("g$lshztd") | {EXPIRED, EVICTED}
-"""What ``n`` and ``m`` ask for does not happen here, or is not told."""
+"""The event classes of ``A``. Events of the classes ``n`` (new key) and ``m`` (key miss) are never emitted."""
 
 
 class Notifications:
-    """Of one node."""
+    """Turns state machine events into ``__keyspace@`` and ``__keyevent@`` messages."""
 
     def __init__(self, machine: StateMachine, pubsub: PubSub) -> None:
         self._machine = machine
@@ -23,7 +23,7 @@ class Notifications:
         self._events = ContainedObserver(Events(lambda: machine.keyspace, self._tell))
 
     def choose(self, letters: str) -> None:
-        """Tell of these classes from now on."""
+        """Enable the event classes given in ``notify-keyspace-events`` syntax."""
         chosen = frozenset(letters)
         self._chosen = chosen | _ALL if "A" in chosen else chosen
         wanted = bool(self._chosen & {"K", "E"} and self._chosen & _ALL)

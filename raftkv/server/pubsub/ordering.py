@@ -18,7 +18,7 @@ from raftkv.server.pubsub.others import Later
 HOLD_S: Final = 5.0
 """A node that cannot catch up within this time delivers the messages out of order."""
 HELD_BYTES_MAX: Final = 32 * 1024 * 1024
-"""So does one that holds more than this."""
+"""Messages are also delivered out of order when more than this many bytes are held."""
 _OVERHEAD_BYTES: Final = 200
 
 
@@ -32,7 +32,7 @@ class HeldMessages:
         self._deliver = deliver
         self._later = later
         self._heap: list[tuple[int, int, Kind, bytes, bytes]] = []
-        """By index, then by arrival. One publisher's indexes never fall, so this is its order."""
+        """Ordered by index, then by arrival. A publisher's indexes never decrease, so its order is preserved."""
         self._arrivals = count()
         self._bytes = 0
         self._has_timer = False
@@ -47,7 +47,9 @@ class HeldMessages:
         self._start_timer()
 
     def before_logged_message(self) -> None:
-        """The entry that is being applied publishes. What waited for earlier ones comes first; the rest follows it."""
+        """Order held messages around the entry being applied: those waiting for earlier entries first, the rest after
+        it.
+        """
         if self._heap:
             self._release(self._applied() - 1)
             self._later(0, lambda: self._release(self._applied()))

@@ -1,12 +1,12 @@
-"""What clients of other nodes listen to, and the messages for them.
+"""Tracks the subscriptions on peer nodes and forwards published messages to them.
 
-Each node tells the others how many clients it has for each name. So a publisher sends a message only where somebody
-listens, and knows without asking how many will get it. A subscription is confirmed when the other nodes have heard of it:
-from then on the client gets what anybody publishes anywhere. A node that does not answer is waited for no longer than
-:data:`PATIENCE_S`; it learns of the subscription before anything else when it is back.
+Each node announces its subscriber count per name to its peers. A publisher therefore sends a message only to nodes with
+subscribers, and knows the receiver count without a round trip. A subscription is confirmed to the client once the peers
+have acknowledged it. From then on the client receives every message published on any node. An unresponsive peer is
+awaited for at most :data:`ACK_TIMEOUT_S`; when it returns, it receives the subscription before anything else.
 
-News, messages and confirmations share a link in the order in which they were sent. When a link breaks, what the other node
-said is forgotten; when there is one again, each tells all.
+Updates, messages and acknowledgements share one ordered link. When a link breaks, the peer's subscriptions are dropped.
+When it is restored, both sides send their full state.
 """
 
 from __future__ import annotations
@@ -26,31 +26,31 @@ from raftkv.server.telemetry import containment
 from raftkv.versions import V3
 
 CHANNELS_MARK: Final = b"P"
-"""Begins each message, as :data:`raftkv.server.writes.CALL_MARK` does those of another kind."""
+"""The type prefix of pub/sub messages between peers, like :data:`raftkv.server.writes.CALL_MARK` for calls."""
 PATIENCE_S: Final = 1.0
 
 
 class News(msgspec.Struct, array_like=True, tag=0):
-    """How many clients listen to these names now."""
+    """The sender's current subscriber counts for some names."""
 
     counts: list[tuple[int, bytes, int]]
     """(kind, name, clients)."""
     number: int = 0
-    """To be confirmed, unless it is 0."""
+    """The sequence number to acknowledge; 0 if no acknowledgement is needed."""
     complete: bool = False
-    """There is nothing else."""
+    """Whether ``counts`` is the sender's full state."""
     wants: bool = False
-    """The same is asked for."""
+    """Whether the sender requests the receiver's full state."""
 
 
 class Heard(msgspec.Struct, array_like=True, tag=1):
-    """A confirmation of news."""
+    """Acknowledges a :class:`SubscriptionUpdate`."""
 
     number: int
 
 
 class Published(msgspec.Struct, array_like=True, tag=2):
-    """A message for clients of the node that gets this."""
+    """A published message for the receiving node's subscribers."""
 
     kind: int
     channel: bytes
@@ -65,17 +65,17 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Links(Protocol):
-    """The way to other nodes."""
+    """The transport to peer nodes."""
 
     def supports(self, peer: str, version: int) -> bool:
-        """Whether it can be reached, and supports that cluster version."""
+        """Return whether the peer is reachable and supports the cluster version."""
         ...
 
     def send_application(self, peer: str, data: bytes) -> bool: ...
 
 
 Later: TypeAlias = Callable[[float, Callable[[], object]], Any]
-"""Calls a function after so many seconds."""
+"""Schedules a function to be called after a delay in seconds."""
 
 
 @dataclass(slots=True)
@@ -85,26 +85,26 @@ class _Waiting:
 
 
 class Others:
-    """The other members, as far as channels go."""
+    """The subscriptions of the peers, and the exchange of pub/sub traffic with them."""
 
     def __init__(self, links: Links, peers: Callable[[], Iterable[str]], later: Later) -> None:
         self._links = links
         self._peers = peers
         self.later = later
         self._names: dict[str, Names[int]] = {}
-        """How many clients of each node listen to what."""
+        """The subscriber counts of each peer."""
         self._outbox: dict[str, list[Item]] = {}
-        """What leaves at the end of this turn of the loop."""
+        """The items to send at the end of this event loop iteration."""
         self._number = 0
         self._waiting: dict[int, _Waiting] = {}
         self.own: Callable[[], list[tuple[int, bytes, int]]] = list
-        """What this node's clients listen to."""
+        """Returns this node's subscriber counts."""
         self.deliver: Callable[[Kind, bytes, bytes, int], object] = lambda *_: None
-        """Tells them."""
+        """Delivers a message to this node's subscribers."""
 
     # ------------------------------------------------------------ out
     def publish(self, kind: Kind, channel: bytes, message: bytes, after: int) -> int:
-        """How many clients of other nodes it was sent to."""
+        """Send a message to the peers that have subscribers, and return the number of those subscribers."""
         receivers = 0
         for peer, names in self._names.items():
             if count := sum(names.matching(kind, channel)):
@@ -113,11 +113,13 @@ class Others:
         return receivers
 
     def receivers(self, kind: Kind, channel: bytes) -> int:
-        """How many clients of other nodes get a message on this channel."""
+        """Return the number of clients on peers that would receive a message on this channel."""
         return sum(sum(names.matching(kind, channel)) for names in self._names.values())
 
     def tell(self, counts: list[tuple[int, bytes, int]], heard: Callable[[], None] | None = None) -> None:
-        """Tell of changes. ``heard`` is called when all who can be reached have heard of them; maybe at once."""
+        """Send changed counts to the peers. ``on_acked`` is called, maybe at once, when all reachable peers
+        have acked.
+        """
         peers = [peer for peer in self._peers() if self._links.supports(peer, V3)]
         number = 0
         if heard is not None and peers:
@@ -138,11 +140,11 @@ class Others:
         outbox, self._outbox = self._outbox, {}
         for peer, items in outbox.items():
             if not self._links.send_application(peer, CHANNELS_MARK + _encode(items)):
-                self.later(PATIENCE_S, partial(self.on_link, peer, True))  # the link was full: tell all anew
+                self.later(PATIENCE_S, partial(self.on_link, peer, True))  # the link was full: resend the full state
 
     # ------------------------------------------------------------ in
     def on_link(self, peer: str, up: bool) -> None:
-        """A link to or from ``peer`` was made, or ended."""
+        """Handle a link to or from ``peer`` going up or down."""
         if not up:
             self._names.pop(peer, None)
             for number in list(self._waiting):
@@ -151,11 +153,11 @@ class Others:
             self._send(peer, News(self.own(), complete=True, wants=True))
 
     def on_message(self, peer: str, data: bytes) -> None:
-        """Raises ProtocolError for what no node of this version sends."""
+        """Handle a peer's message. Raises ProtocolError if it is malformed."""
         try:
             items = _decode(data[len(CHANNELS_MARK) :])
         except msgspec.DecodeError as error:
-            msg = f"message of {len(data)} bytes about channels cannot be read ({error})"
+            msg = f"pub/sub message of {len(data)} bytes cannot be read ({error})"
             raise ProtocolError(msg) from error
         for item in items:
             try:
@@ -165,7 +167,7 @@ class Others:
                     self._learn(peer, item)
                 else:
                     self._confirmed(item.number, peer)
-            except Exception as error:  # noqa: BLE001 -- the other items are other clients'
+            except Exception as error:  # noqa: BLE001 -- the remaining items are for other clients
                 containment.handle("pubsub", error)
 
     def _learn(self, peer: str, news: News) -> None:
@@ -184,7 +186,7 @@ class Others:
             self._send(peer, News(self.own(), complete=True))
 
     def _confirmed(self, number: int, peer: str | None) -> None:
-        """By ``peer``; None: nobody else is waited for."""
+        """Record an acknowledgement from ``peer``. None means a timeout: stop waiting for any peer."""
         waiting = self._waiting.get(number)
         if waiting is None:
             return
@@ -193,9 +195,9 @@ class Others:
             del self._waiting[number]
             waiting.done()
 
-    # ------------------------------------------------------------ what they listen to
+    # ------------------------------------------------------------ subscriber counts
     def counts(self, kind: Kind) -> dict[bytes, int]:
-        """Clients of all other nodes, by name."""
+        """Return the subscriber counts by name, summed over all peers."""
         found: dict[bytes, int] = {}
         for names in self._names.values():
             for name, clients in names.of[kind].items():

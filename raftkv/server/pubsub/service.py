@@ -1,4 +1,4 @@
-"""Who of this node's clients listens to what, and what they are told."""
+"""Manages the subscriptions of this node's clients and delivers messages to them."""
 
 from __future__ import annotations
 
@@ -21,26 +21,28 @@ _MESSAGES: Final = {CHANNEL: b"message", SHARD: b"smessage"}
 
 
 class PubSub:
-    """Of one node."""
+    """A node's pub/sub service."""
 
     def __init__(
         self, others: Others, is_news: Callable[[], bool] = lambda: True, applied: Callable[[], int] = lambda: 0
     ) -> None:
-        """``applied`` is the state machine's index. ``is_news`` is False while it replays entries from before the start."""
+        """``applied`` returns the applied index. ``is_live`` is False while entries from before startup are
+        replayed.
+        """
         self._held = HeldMessages(applied, contain("pubsub")(self.deliver), others.later)
         self._is_news = is_news
         self.others = others
         others.own, others.deliver = self._own, self._deliver_after
         self._listeners: Names[dict[int, Client]] = Names()
-        """By name and the client's id."""
+        """The subscribers, by name and client id."""
         self._coming: Counter[tuple[Kind, bytes]] = Counter()
-        """Subscriptions that wait to be confirmed: whatever the others are told meanwhile counts them."""
+        """Subscriptions that are waiting for acknowledgement. Counts sent to peers in the meantime include them."""
         self.of_entry: list[tuple[Kind, bytes, bytes]] = []
         """The messages of the entry being applied. If it fails, they are dropped: it will be applied again, or aborted."""
 
     # ------------------------------------------------------------ subscriptions
     def subscribe(self, client: Client, kind: Kind, names: list[bytes], *, wait: bool) -> Reply | Awaitable[Reply]:
-        """What confirms them. ``wait``: only when the whole cluster has heard of them.
+        """Subscribe and return the confirmations. With ``wait``, confirm only after the peers have acknowledged.
 
         Raises CommandError for a pattern that is too long, before any of the names is registered or announced.
         """
@@ -82,7 +84,7 @@ class PubSub:
         return Raw(b"".join(said))
 
     def unsubscribe(self, client: Client, kind: Kind, names: Iterable[bytes]) -> Reply:
-        """What confirms it; without names it is about all of them."""
+        """Unsubscribe from ``names``, or from everything if there are none, and return the confirmations."""
         verb, own = b"un" + _VERBS[kind], client.listens(kind)
         if kind != CHANNEL:
             verb = _VERBS[kind][:1] + b"un" + _VERBS[kind][1:]
@@ -97,7 +99,7 @@ class PubSub:
         return Raw(b"".join(said) or _confirmation(client, verb, kind, None))
 
     def forget(self, client: Client) -> None:
-        """It is gone, or begins anew."""
+        """Remove all subscriptions of a client that has disconnected or sent RESET."""
         for kind in KINDS if client.subscriptions is not None else ():
             names = list(client.listens(kind))
             for name in names:
@@ -130,7 +132,7 @@ class PubSub:
         return self._deliver_after(kind, channel, message, after) + self.others.publish(kind, channel, message, after)
 
     def receivers(self, kind: Kind, channel: bytes) -> int:
-        """How many clients of all nodes get a message on this channel."""
+        """Return the number of clients in the cluster that would receive a message on this channel."""
         return self._receivers_here(kind, channel) + self.others.receivers(kind, channel)
 
     def _receivers_here(self, kind: Kind, channel: bytes) -> int:
@@ -143,7 +145,7 @@ class PubSub:
         return self._receivers_here(kind, channel)
 
     def deliver(self, kind: Kind, channel: bytes, message: bytes) -> int:
-        """Tell this node's clients."""
+        """Send a message to this node's subscribers and return their number."""
         clients = self._listeners.of[kind].get(channel)
         told = 0 if clients is None else self._send(clients, Push([_MESSAGES[kind], channel, message]))
         if kind == CHANNEL:
@@ -161,7 +163,10 @@ class PubSub:
         return len(clients)
 
     def published_here(self, command: bytes, channel: bytes, message: bytes) -> None:
-        """By the entry being applied, which every node applies. The message waits for :meth:`deliver_entry`."""
+        """Queue a message published by the entry being applied, until :meth:`deliver_entry`.
+
+        Every node applies the entry, so the message goes to local subscribers only.
+        """
         self._held.before_logged_message()
         if self._is_news():
             self.of_entry.append((SHARD if command == b"SPUBLISH" else CHANNEL, channel, message))
@@ -174,19 +179,19 @@ class PubSub:
                 self.deliver(*one)
 
     def published(self, command: bytes, channel: bytes, message: bytes) -> None:
-        """By a script that this node alone runs."""
+        """Publish a message cluster-wide for a script that runs only on this node."""
         self.publish(SHARD if command == b"SPUBLISH" else CHANNEL, channel, message)
 
-    # ------------------------------------------------------------ who listens, in the whole cluster
+    # ------------------------------------------------------------ cluster-wide subscriber counts
     def channels(self, kind: Kind) -> dict[bytes, int]:
-        """Names with their numbers of clients."""
+        """Return the subscriber count of each name."""
         found = self.others.counts(kind)
         for name, clients in self._listeners.of[kind].items():
             found[name] = found.get(name, 0) + len(clients)
         return found
 
     def count(self, kind: Kind, name: bytes) -> int:
-        """Clients that listen to it."""
+        """Return the subscriber count of one name."""
         return self._count(kind, name) + self.others.count(kind, name)
 
 

@@ -1,4 +1,4 @@
-"""Reads of this node: what they wait for, and how they are run together."""
+"""The read path: waits for the required consistency, then executes reads in batches."""
 
 from raftkv.server.reads.gates import Gates
 from raftkv.server.reads.reader import Readers

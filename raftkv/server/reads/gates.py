@@ -1,16 +1,17 @@
-"""What reads wait for, by their consistency, and which moment they are run at.
+"""Makes reads wait according to their consistency level, and chooses the time at which they evaluate expiry.
 
-**Time that a reply has shown is in the log first.** A write is judged by the stamp of its entry. If a read said that a
-key is gone because a clock said so, a write that is already on its way could still find it there, and the key would
-come back. So a key is gone when an entry with a later stamp was applied, for reads as for writes, on every node.
+**Anything a reply reveals about time is in the log first.** A write evaluates expiry at the timestamp of its entry. If
+a read reported a key as expired based on a clock, a write already in flight could still find the key, and the key would
+reappear. A key therefore expires only when an entry with a later timestamp has been applied, for reads and writes
+alike, on every node.
 
-A read is run at the time that the leader gave with its barrier. Nearly always no deadline that it meets lies between the
-newest stamp applied and that time: then the log would say the same, and the replies hold. Otherwise they are thrown
-away. A linearizable read lets the log pass the moment (:meth:`Gates.pass_moment`) and is run again, at the state's own
-time; the other modes, which wait for nothing, are run again at once.
+A read runs at the time that the leader supplied with its barrier. Almost always, none of its keys expires between the
+last applied timestamp and that time, so the log would give the same result and the replies stand. Otherwise they are
+discarded. A linearizable read then waits for the log's time to advance (:meth:`Gates.advance_log_time`) and runs again
+at the state machine's own time. The other levels run again immediately.
 
-Only what is left of a key's time (TTL, PTTL) is told by the leader's clock. Reads without a barrier take the latest time
-that a leader gave with one completed here, and never the clock of this node.
+Only remaining lifetimes (TTL, PTTL) come from the leader's clock. Reads without a barrier use the latest leader time
+from a barrier completed on this node, never the local clock.
 """
 
 from __future__ import annotations
@@ -36,20 +37,20 @@ class Replica(Protocol):
 
 
 class Gates:
-    """What reads of this node wait for, and what it knows of the freshness of its state."""
+    """Creates the gate of each consistency level, and tracks how fresh this node's state is."""
 
     def __init__(self, replicator: Replica, monotonic: Callable[[], float], tick: Callable[[Applied], object]) -> None:
-        """``tick`` orders an entry that only lets time pass, wherever the leader is, and tells its index."""
+        """``tick`` commits an entry that only advances time, from any node, and reports its index."""
         self._replicator = replicator
         self._monotonic = monotonic
         self._tick = tick
         self._fresh_at = NEVER_S
-        """When the newest barrier began of those that were completed."""
+        """The start time of the most recent completed barrier."""
         self._now_ms = 0
-        """The latest time that a leader gave with a barrier."""
+        """The latest time that a leader supplied with a barrier."""
 
     def gate(self, consistency: Consistency) -> Gate:
-        """What a read has to pass."""
+        """Return the gate that reads at this consistency level must pass."""
         match consistency.mode:
             case "local":
                 return self._local
@@ -84,14 +85,14 @@ class Gates:
         self._replicator.await_applied(index, lambda error: done(self._now_ms, error))
 
     def pass_moment(self, done: Callable[[RaftKVError | None], None]) -> None:
-        """Call ``done`` when an entry made after this moment is applied here. All who ask meanwhile share an entry.
+        """Call ``done`` once an entry created after this call is applied locally. Concurrent callers share one entry.
 
-        Also when none could be ordered: to read the state at its own time is right all the same, only that keys which
-        are due may still be there.
+        ``done`` is also called if no entry could be committed. Reading at the state machine's own time is still
+        correct, although keys that are due to expire may still be visible.
         """
 
         def ticked(index: object, _error: RaftKVError | None) -> None:
-            # A leader of an older version does not tell the index.
+            # Leaders of older versions do not report the index.
             self._replicator.await_applied(index if isinstance(index, int) else 0, done)
 
         self._tick(ticked)

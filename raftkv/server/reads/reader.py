@@ -1,6 +1,6 @@
-"""Reads of all senders: all tickets of one consistency that arrive in one turn of the loop pass one gate together.
+"""Batches reads: requests at one consistency level that arrive in the same event loop iteration share one gate.
 
-A read changes nothing, so one that raises unexpectedly gets a definite error, and the others of its round go on.
+A read changes nothing, so one that raises unexpectedly gets a definite error, and the rest of its batch continues.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftkv.server.telemetry import containment
 
 
 class Readers:
-    """The readers of a node: one for each consistency that a connection reads with."""
+    """A node's readers, one for each consistency level in use."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class Readers:
         self._others = WeakValueDictionary[Consistency, Reader]()
 
     def of(self, consistency: Consistency) -> Reader:
-        """It lives for as long as a connection uses it."""
+        """Return the reader for a consistency level. It is kept only as long as a connection uses it."""
         if consistency is LINEARIZABLE:
             return self.linearizable
         found = self._others.get(consistency)
@@ -53,7 +53,7 @@ class Readers:
 
 
 class Reader:
-    """Works on every node: a follower's barrier asks the leader for a read index."""
+    """Executes reads at one consistency level. Works on any node: a follower requests a read index from the leader."""
 
     def __init__(
         self,
@@ -75,22 +75,24 @@ class Reader:
         self._singles: list[Singles] = []
         self._lanes: dict[tuple[int, int], Lane] = {}
         self._ahead: set[Ticket] = set()
-        """Their replies would have shown a moment that the log has not passed: they are run again when it has."""
+        """Requests whose replies would have revealed a time that the log has not reached. They are rerun once
+        it has.
+        """
 
     def add(self, ticket: Ticket) -> None:
-        """Queue a ticket whose commands do not write."""
+        """Queue a read-only request."""
         if not (self._waiting or self._singles):
             self._call_soon(self._flush)
         self._waiting.append(ticket)
 
     def add_singles(self, singles: Singles) -> None:
-        """Queue single reads."""
+        """Queue a batch of unpipelined reads."""
         if not (self._waiting or self._singles):
             self._call_soon(self._flush)
         self._singles.append(singles)
 
     def lane(self, database: int, proto: int) -> Lane:
-        """Of clients whose single reads may come together."""
+        """Return the batching key for unpipelined reads with this database and protocol version."""
         return self._lanes.setdefault((database, proto), (database, proto, False))
 
     def _flush(self) -> None:
@@ -124,11 +126,11 @@ class Reader:
                 self._run_later(ahead, singles_ahead, started)
         self._account.tickets(tickets, started)
         for one in singles:
-            if len(one):  # not all are ahead
+            if len(one):  # empty if every read was deferred
                 self._account.singles(one, started)
 
     def _run_later(self, tickets: list[Ticket], singles: list[Singles], started: float) -> None:
-        """Run reads again that were ahead of the log, at the state's own time, when it has passed this moment."""
+        """Rerun reads that were ahead of the log, at the state machine's own time, once the log's time has advanced."""
 
         def passed(error: RaftKVError | None) -> None:
             self._ahead.difference_update(tickets)
@@ -142,7 +144,7 @@ class Reader:
             _abandon(tickets, singles, error)
 
     def _run(self, context: Context, tickets: list[Ticket], ahead: list[Ticket]) -> None:
-        """Answer all but those that are ``ahead`` of the log, or behind such a one on the same connection."""
+        """Complete the requests, except those ahead of the log and their successors, which are added to ``ahead``."""
         machine, keyspace = self._machine, context.keyspace
         behind = {later for one in self._ahead for later in one.later()} if self._ahead else set()
         asked = missed = 0
@@ -152,7 +154,7 @@ class Reader:
                 if ticket.raw is None:
                     ticket.raw = encode_commands(ticket.commands)
                 found = machine.runner.answer_one(context, ticket, writes=False)
-            except Exception as error:  # noqa: BLE001 -- ends this ticket only
+            except Exception as error:  # noqa: BLE001 -- fails this request only
                 keyspace.met_ms = 0
                 _abandon([ticket], [], error)
                 continue
@@ -172,7 +174,7 @@ class Reader:
         self._account.hits += asked - missed
 
     def _run_singles(self, context: Context, singles: Singles, ahead: list[Singles]) -> None:
-        """Answer them together up to the first unusual one, and the others one by one."""
+        """Execute a batch on the fast path as far as possible, and the remaining commands one by one."""
         machine, keyspace = self._machine, context.keyspace
         try:
             replies, missed = singles.run(machine.runner, context)
@@ -209,7 +211,7 @@ def _fail(tickets: list[Ticket], singles: list[Singles], error: RaftKVError) -> 
 
 
 def _abandon(tickets: list[Ticket], singles: list[Singles], error: Exception) -> None:
-    """Answer reads with an internal error. The lists are emptied, because a gate may still call back with them."""
+    """Fail reads with an internal error. The lists are emptied, because a gate may still call back with them."""
     containment.handle("read", error)
     _fail(tickets, singles, InternalError())
     tickets.clear()

@@ -1,4 +1,4 @@
-"""What a node says of itself: log lines, counters, slow commands, memory, how far its start is."""
+"""A node's telemetry: logs, counters, the slow log, process usage and startup progress."""
 
 from raftkv.server.telemetry.containment import contain
 from raftkv.server.telemetry.counters import CommandStat, CommandStatistics, Histogram, Metrics, Statistics

@@ -1,9 +1,10 @@
-"""Counters and histograms of a node: plain additions on the hot path.
+"""A node's counters and histograms. On the hot path they cost a plain addition.
 
-The server adds to attributes of :class:`Metrics`; INFO and Prometheus (:mod:`raftkv.server.http.exposition`) read them.
+The server increments attributes of :class:`Metrics`; INFO and Prometheus (:mod:`raftkv.server.http.exposition`) read
+them.
 
-Threads: all of it belongs to the event loop's thread but :meth:`Metrics.observe_fsync`, which the thread that
-synchronises the log calls.
+Threading: only the event loop thread uses this module, except for :meth:`Metrics.observe_fsync`, which the log's fsync
+thread calls.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ from raftkv.server.telemetry.timing import SlowSyncs
 LATENCY_BOUNDS_S: Final = (
     50e-6, 100e-6, 200e-6, 500e-6, 1e-3, 2e-3, 5e-3, 10e-3, 20e-3, 50e-3, 100e-3, 200e-3, 500e-3, 1.0, 2.0, 5.0,
 )  # fmt: skip
-"""Seconds; a histogram has one bucket more, for what takes longer."""
+"""Bucket bounds in seconds. A histogram has one more bucket for larger values."""
 SNAPSHOT_BOUNDS_S: Final = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
 BATCH_COMMANDS_BOUNDS: Final = tuple(float(2**power) for power in range(15))
 BATCH_BYTES_BOUNDS: Final = tuple(float(64 * 4**power) for power in range(11))
 OVERFLOW_MICROS: Final = 3_600_000_000
-"""Bound shown for calls above the last one: the longest request_timeout_ms allowed, so that nothing takes longer."""
+"""The bound shown for the overflow bucket: the maximum request_timeout_ms, which no call can exceed."""
 ERROR_CODES_MAX: Final = 128
 """Error codes counted by name, as in Redis; any further one counts as ``OTHER``."""
 RATE_SAMPLES_MAX: Final = 16
@@ -35,15 +36,15 @@ RATE_SAMPLES_MAX: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class CommandStatistics:
-    """What INFO commandstats, INFO latencystats and LATENCY HISTOGRAM say of one command."""
+    """One command's figures for INFO commandstats, INFO latencystats and LATENCY HISTOGRAM."""
 
     calls: int
     micros: int
     """Time spent in all calls together."""
     rejected: int = 0
-    """Refused before it ran (arity, NOAUTH, ...)."""
+    """Calls rejected before execution (arity, NOAUTH, ...)."""
     failed: int = 0
-    """Ran, and answered an error."""
+    """Calls that ran and returned an error."""
     histogram: tuple[tuple[int, int], ...] = ()
     """(upper bound in microseconds, calls at or below it), ascending; only bounds that add calls."""
 
@@ -54,7 +55,7 @@ class Statistics:
 
     commands_processed: int = 0
     ops_per_s: float = 0.0
-    """Commands a second over the last seconds."""
+    """Commands per second over the last few seconds."""
     net_input_bytes: int = 0
     net_output_bytes: int = 0
     input_kbps: float = 0.0
@@ -90,7 +91,7 @@ class Histogram:
 
     @property
     def count(self) -> int:
-        """Values counted."""
+        """The number of values observed."""
         return sum(self.counts)
 
     def cumulative(self) -> list[tuple[float, int]]:
@@ -102,7 +103,6 @@ class Histogram:
         return rows
 
     def reset(self) -> None:
-        """Forget everything."""
         self.counts = [0] * len(self.counts)
         self.total = 0.0
 
@@ -114,25 +114,25 @@ class CommandStat:
 
     def __init__(self, command: Command) -> None:
         self.command = command
-        """Kept, so that the id that :meth:`Metrics.stat` looks up by is not used again."""
+        """Keeps the command alive, so that its ``id()``, the key in :meth:`Metrics.stat`, is not reused."""
         self.name = command.full_name.lower().replace(" ", "|")
-        """As INFO has it: ``get``, ``config|set``."""
+        """The name in INFO format: ``get``, ``config|set``."""
         self.latency = Histogram(LATENCY_BOUNDS_S)
-        """From the last byte of the command read to its reply ready: with replication, for a write."""
+        """The time from reading the command's last byte until its reply is ready. Includes replication for a write."""
         self.errors = 0
-        """Ran (or was replicated) and answered an error; counted in :attr:`calls` too."""
+        """Calls that ran (or were replicated) and returned an error. Included in :attr:`calls`."""
         self.rejected = 0
-        """Refused before it ran: arity, NOAUTH, MULTI errors, no leader; not in :attr:`calls`."""
+        """Calls rejected before execution: arity, NOAUTH, MULTI errors, no leader. Not included in :attr:`calls`."""
 
     def observe_many(self, count: int, seconds: float) -> None:
-        """``count`` commands of one pipeline were answered after ``seconds`` each."""
+        """Record ``count`` commands of one pipeline, each with a latency of ``seconds``."""
         latency = self.latency
         latency.counts[bisect_left(LATENCY_BOUNDS_S, seconds)] += count
         latency.total += count * seconds
 
     @property
     def calls(self) -> int:
-        """Commands answered."""
+        """The number of completed calls."""
         return self.latency.count
 
     @property
@@ -141,7 +141,7 @@ class CommandStat:
         return round(self.latency.total * 1e6)
 
     def statistics(self) -> CommandStatistics:
-        """As INFO and LATENCY HISTOGRAM want it."""
+        """Return the figures for INFO and LATENCY HISTOGRAM."""
         rows: list[tuple[int, int]] = []
         for bound, seen in self.latency.cumulative():
             if seen > (rows[-1][1] if rows else 0):
@@ -152,7 +152,7 @@ class CommandStat:
 
 
 class Metrics:
-    """What the server counts. Attributes are added to directly; all are totals since the start (or a reset)."""
+    """The server's counters. Callers increment the attributes directly. All are totals since startup or a reset."""
 
     __slots__ = (
         "_fsync",
@@ -198,7 +198,7 @@ class Metrics:
         self.snapshot_bytes_last = 0
         self.snapshots_failed = 0
         self.raft_events: Mapping[str, int] = {}
-        """The replica's own counters of its guards; whoever composes the node sets it. Never reset."""
+        """The replica's own guard counters, set by the composition root. Never reset."""
         self._fsync = Histogram(LATENCY_BOUNDS_S)
         self._fsync_lock = Lock()
         self.slow_syncs = SlowSyncs()
@@ -213,24 +213,24 @@ class Metrics:
         return found
 
     def error(self, code: str, count: int = 1) -> None:
-        """``count`` error replies began with ``code`` (``ERR``, ``WRONGTYPE``)."""
+        """Count ``count`` error replies with the given code (``ERR``, ``WRONGTYPE``)."""
         if code not in self.errors and len(self.errors) >= ERROR_CODES_MAX:
             code = "OTHER"
         self.errors[code] = self.errors.get(code, 0) + count
 
     def observe_batch(self, commands: int, size_bytes: int) -> None:
-        """This node proposed one log entry."""
+        """Record a log entry that this node has proposed."""
         self.batch_commands.observe(commands)
         self.batch_bytes.observe(size_bytes)
 
     def observe_fsync(self, seconds: float) -> None:
-        """The log was synchronised. The only method that another thread may call."""
+        """Record an fsync of the log. This is the only method that another thread may call."""
         with self._fsync_lock:
             self._fsync.observe(seconds)
             self.slow_syncs.observe(seconds)
 
     def observe_snapshot(self, seconds: float, size_bytes: int) -> None:
-        """A snapshot was written."""
+        """Record a written snapshot."""
         self.snapshot_seconds.observe(seconds)
         self.snapshot_bytes_last = size_bytes
 
@@ -242,18 +242,18 @@ class Metrics:
         return sorted(used, key=lambda one: one.name)
 
     def fsync_copy(self) -> Histogram:
-        """The fsync histogram at one moment."""
+        """Return a consistent copy of the fsync histogram."""
         copy = Histogram(LATENCY_BOUNDS_S)
         with self._fsync_lock:
             copy.counts, copy.total = list(self._fsync.counts), self._fsync.total
         return copy
 
     def sample(self, now: float) -> None:
-        """Note the totals at ``now`` (Clock.monotonic()); call it a few times a second for INFO's rates."""
+        """Record the totals at ``now`` (Clock.monotonic()). Call this a few times a second for INFO's rates."""
         self._samples.append((now, sum(one.calls for one in self._stats.values()), self.bytes_in, self.bytes_out))
 
     def statistics(self, *, expired_keys: int = 0, keyspace_hits: int = 0, keyspace_misses: int = 0) -> Statistics:
-        """What INFO shows; the arguments are what the keyspace's owner counted. Rates come from :meth:`sample`."""
+        """Return the figures for INFO. The keyspace counters are passed in; rates come from :meth:`sample`."""
         first, last = (self._samples[0], self._samples[-1]) if self._samples else ((0.0, 0, 0, 0),) * 2
         span_s = last[0] - first[0]
         ops, read, written = (((last[at] - first[at]) / span_s if span_s > 0 else 0.0) for at in (1, 2, 3))
@@ -273,7 +273,9 @@ class Metrics:
         )
 
     def reset(self) -> None:
-        """CONFIG RESETSTAT: everything to zero, in place, because others keep :class:`CommandStat` objects."""
+        """CONFIG RESETSTAT: zero everything in place, because callers hold references to :class:`CommandStat`
+        objects.
+        """
         for one in self._stats.values():
             one.latency.reset()
             one.errors = one.rejected = 0

@@ -41,7 +41,7 @@ counts: Final[dict[str, int]] = dict.fromkeys(get_args(Where), 0)
 
 @dataclass(slots=True)
 class _Site:
-    """The rate limit of one line that raised, and its caller. The size of the source bounds their number."""
+    """The rate limit state of one failure site (raising line and its caller). The source size bounds their number."""
 
     quiet_until: float = float("-inf")
     suppressed: int = 0

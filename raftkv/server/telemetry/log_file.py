@@ -1,7 +1,8 @@
-"""The file that log lines go to, and its rotation.
+"""The log file and its rotation.
 
-Everything is decided from the file as it is before each line. So a restart forgets nothing, and logrotate may move or
-truncate the file without telling us, which the rotating handlers of the standard library do not allow.
+Every decision is based on the file's state just before each line is written. No state is lost on restart, and logrotate
+may move or truncate the file without notifying the process, which the standard library's rotating handlers do not
+allow.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _STAMPED: Final = r"\.\d{4}-\d\d-\d\dT\d{6}\.\d{6}Z"
 
 
 class LogFile:
-    """The arguments are the settings ``logfile...``. Raises OSError when the file cannot be opened."""
+    """A rotating log file, configured by the ``logfile*`` settings. Raises OSError if it cannot be opened."""
 
     def __init__(self, path: Path, rotation: str, bytes_max: int, keep: int) -> None:
         self._path = path
@@ -29,10 +30,12 @@ class LogFile:
         self._bytes_max = bytes_max
         self._keep = keep
         self.descriptor = self._open()
-        """The same number for each new file."""
+        """The file descriptor, which keeps its number across rotations."""
 
     def write(self, descriptor: int, line: memoryview) -> int:
-        """As :func:`os.write`, for a :class:`~raftkv.server.telemetry.log_writer.LineWriter`."""
+        """Rotate if due, then write like :func:`os.write`. Used by
+        :class:`~raftkv.server.telemetry.log_writer.LineWriter`.
+        """
         with suppress(OSError):  # a file that grows too long is better than a line that is lost
             self._rotate_if_due(len(line))
         with suppress(OSError):
@@ -59,7 +62,7 @@ class LogFile:
             self._set_aside(datetime.fromtimestamp(found.st_mtime, UTC))
 
     def _set_aside(self, last_line: datetime) -> None:
-        while (target := Path(f"{self._path}.{last_line:{_STAMP}}")).exists():  # times of files may be coarse
+        while (target := Path(f"{self._path}.{last_line:{_STAMP}}")).exists():  # file timestamps may be coarse
             last_line += timedelta(microseconds=1)
         self._path.rename(target)
         ours = re.compile(re.escape(self._path.name) + _STAMPED)

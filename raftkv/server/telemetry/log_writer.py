@@ -1,8 +1,8 @@
-"""Writes log lines on a thread of its own, so that whoever reads them and hangs does not stop the node.
+"""Writes log lines on a dedicated thread, so that a stalled log reader cannot stall the node.
 
-A pipe whose reader does not read takes 64 KiB, and the next write to it waits. Here the thread waits; lines
-queue up to ``QUEUED_BYTES_MAX``, what does not fit is dropped and counted, and the next line that fits is
-preceded by one that says how many.
+A pipe that is not being read accepts 64 KiB and then blocks the writer. Here only the thread blocks. Lines queue up to
+``QUEUED_BYTES_MAX``, and further lines are dropped and counted. The next line that fits is preceded by a notice with
+the number of dropped lines.
 """
 
 from __future__ import annotations
@@ -16,31 +16,33 @@ from time import monotonic
 from typing import Final
 
 QUEUED_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Lines that wait to be written; one more is dropped."""
+"""Maximum size of the queued lines. Further lines are dropped."""
 FLUSH_S: Final = 1.0
-"""The end of the process waits so long for the lines before it."""
+"""How long the process waits at exit for queued lines to be written."""
 
 
 class LineWriter:
-    """Lines for a file descriptor, which is never closed here."""
+    """Queues lines and writes them to a file descriptor, which it never closes."""
 
     def __init__(self, descriptor: int, write: Callable[[int, memoryview], int] = os.write) -> None:
         self.refused = 0
-        """Lines that found the queue full."""
+        """The number of lines dropped because the queue was full."""
         self.failed = 0
         """Lines whose write failed. Only the thread counts them."""
         self.told = 0
-        """How many of them a line has told of."""
+        """The number of dropped lines that a notice has already reported."""
         self._descriptor = descriptor
         self._write = write
         self._lines: SimpleQueue[bytes] = SimpleQueue()
         self._put_bytes = 0
-        self._done_bytes = 0  # by the thread alone, so that no lock is needed
+        self._done_bytes = 0  # written only by the thread, so no lock is needed
         self._thread = threading.Thread(target=self._run, name="log-writer", daemon=True)
         self._started = False
 
     def put(self, line: bytes) -> bool:
-        """Queue a line; False when there is no room. One thread at a time (a logging handler's lock sees to that)."""
+        """Queue a line. Return False if the queue is full. Not thread-safe; the logging handler's lock serializes
+        calls.
+        """
         if self._put_bytes - self._done_bytes + len(line) > QUEUED_BYTES_MAX:
             return False
         if not self._started:
@@ -56,7 +58,7 @@ class LineWriter:
         return self.refused + self.failed
 
     def flush(self, within_s: float = FLUSH_S) -> bool:
-        """Wait until all is written. False when it was not in time."""
+        """Wait until all queued lines are written. Return False on timeout."""
         deadline = monotonic() + within_s
         pause = threading.Event()
         while self._done_bytes < self._put_bytes:
@@ -73,12 +75,14 @@ class LineWriter:
                 while rest:
                     rest = rest[self._write(self._descriptor, rest) :]
             except OSError:
-                self.failed += 1  # its reader has gone, or the disk is full: there is nobody to tell
+                self.failed += 1  # the reader is gone or the disk is full, so this cannot be logged
             self._done_bytes += len(line)
 
 
 class QueueingHandler(logging.Handler):
-    """Formats at once, because what a record refers to may change, and hands the line to a :class:`LineWriter`."""
+    """Formats a record immediately, since its objects may change later, and queues the line in a
+    :class:`LineWriter`.
+    """
 
     def __init__(self, writer: LineWriter) -> None:
         super().__init__()
@@ -91,9 +95,9 @@ class QueueingHandler(logging.Handler):
             if missing and writer.put(self._line(_notice(record, missing))):
                 writer.told += missing
                 missing = 0
-            if missing or not writer.put(self._line(record)):  # never past a gap that was not told of
+            if missing or not writer.put(self._line(record)):  # never write past an unreported gap
                 writer.refused += 1
-        except Exception:  # noqa: BLE001 -- a record that cannot be formatted is logging's to report
+        except Exception:  # noqa: BLE001 -- logging reports records that cannot be formatted
             self.handleError(record)
 
     def _line(self, record: logging.LogRecord) -> bytes:
@@ -104,7 +108,7 @@ class QueueingHandler(logging.Handler):
 
 
 def _notice(record: logging.LogRecord, dropped: int) -> logging.LogRecord:
-    """Said before ``record``: so many lines are missing."""
+    """Return the record that precedes ``record`` and reports the number of dropped lines."""
     text = "log lines are missing: their reader was too slow, or their disk full"
     notice = logging.LogRecord("raftkv.logs", logging.WARNING, "", 0, text, (), None)
     notice.created = record.created

@@ -45,13 +45,13 @@ _LEVEL_NAMES: Final = {number: name for name, number in LEVELS.items()} | {loggi
 _RESERVED: Final = frozenset({"time", "level", "logger", "message", "error", "traceback"})
 _BARE: Final = re.compile(r"[^\s\"'=\\\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]+\Z")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
-"""What ends a line somewhere, moves a terminal's cursor, or cannot be encoded."""
+"""Characters that can end a line, move a terminal's cursor, or cannot be encoded."""
 
 _to_file: LineWriter | None = None
 
 
 class Logger:
-    """What the server logs with: an event's name, and its facts as fields."""
+    """The server's structured logger: each record is a message plus key-value fields."""
 
     __slots__ = ("_logger",)
 
@@ -59,19 +59,19 @@ class Logger:
         self._logger = logger
 
     def debug(self, message: str, /, **fields: object) -> None:
-        """For whoever debugs raftkv itself."""
+        """Log a detail for debugging raftkv itself."""
         self._log(logging.DEBUG, message, fields)
 
     def info(self, message: str, /, **fields: object) -> None:
-        """Something that an operator wants to find later."""
+        """Log an event that an operator may want to find later."""
         self._log(logging.INFO, message, fields)
 
     def warning(self, message: str, /, **fields: object) -> None:
-        """Something that an operator should look at; the node goes on."""
+        """Log a problem that an operator should look at. The node keeps running."""
         self._log(logging.WARNING, message, fields)
 
     def error(self, message: str, /, **fields: object) -> None:
-        """Something that the node cannot do."""
+        """Log an operation that the node could not perform."""
         self._log(logging.ERROR, message, fields)
 
     def exception(self, message: str, /, **fields: object) -> None:
@@ -94,10 +94,10 @@ def get_logger(name: str) -> Logger:
 
 
 def configure(level: str, form: str, *, secrets: Iterable[str] = (), stream: IO[str] | None = None) -> None:
-    """Send all logs to ``stream``, in place of what an earlier call configured; without one to standard error, on a
-    thread.
+    """Send all logs to ``stream``, replacing any earlier configuration.
 
-    ``level`` and ``form`` are values of the settings ``loglevel`` and ``logformat``; ``secrets`` are to be masked.
+    Without a stream, a background thread writes them to the log file or standard error. ``level`` and ``form`` are the
+    ``loglevel`` and ``logformat`` settings. ``secrets`` are masked in the output.
     """
     mask = _mask_for(secrets)
     handler = QueueingHandler(_to_file or _standard_error()) if stream is None else logging.StreamHandler(stream)
@@ -122,7 +122,7 @@ def write_to(file: LogFile) -> None:
 
 
 def lines_dropped() -> int:
-    """Log lines since the start that standard error, or the file, did not take."""
+    """Return the number of log lines dropped since startup."""
     return (_to_file or _standard_error()).dropped
 
 
@@ -132,17 +132,17 @@ def set_level(level: str) -> None:
 
 
 class _Mask:
-    """Replaces what must not be shown in a text."""
+    """Masks secrets in log output."""
 
     def __init__(self, pattern: re.Pattern[str] | None) -> None:
         self._pattern = pattern
 
     def text(self, text: str) -> str:
-        """``text`` with every known secret as ``***``."""
+        """Return ``text`` with every known secret replaced by ``***``."""
         return text if self._pattern is None else self._pattern.sub("***", text)
 
     def value(self, value: object) -> Any:
-        """``value`` as JSON can say it, secrets masked, at any depth. (``str`` of a Secret hides it.)"""
+        """Convert ``value`` to JSON types, masking secrets at any depth. (``str`` of a Secret is already masked.)"""
         if value is None or isinstance(value, (bool, int)) or (isinstance(value, float) and isfinite(value)):
             return value
         if isinstance(value, Mapping):
@@ -162,14 +162,14 @@ def _mask_for(secrets: Iterable[str]) -> _Mask:
 
 
 class _Formatter(logging.Formatter):
-    """The parts that both forms share."""
+    """The base of the text and JSON formatters."""
 
     def __init__(self, mask: _Mask) -> None:
         super().__init__()
         self._mask = mask
 
     def parts(self, record: logging.LogRecord) -> dict[str, Any]:
-        """time, level, logger, message, then the fields, then error and traceback."""
+        """Return the record's parts in order: time, level, logger, message, the fields, error and traceback."""
         moment = datetime.fromtimestamp(record.created, UTC)
         found: dict[str, Any] = {
             "time": moment.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
@@ -190,7 +190,7 @@ class _Formatter(logging.Formatter):
 
 
 class JsonFormatter(_Formatter):
-    """One JSON object a line."""
+    """Formats each record as one JSON object per line."""
 
     def format(self, record: logging.LogRecord) -> str:
         return json.dumps(self.parts(record), ensure_ascii=True, separators=(",", ":"))

@@ -1,4 +1,4 @@
-"""What the system gives this process: memory and processor time used (from /proc), and how many files may be open."""
+"""Process resources: memory and CPU usage (from /proc), and the open file limit."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import Final
 _KIB: Final = 1024
 
 RESERVED_FILES: Final = 384
-"""Descriptors that clients must leave: log and snapshots, links to members, HTTP (256), and room for arrivals."""
+"""Descriptors reserved for the log and snapshots, peer links, HTTP (256) and incoming connections."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessUsage:
-    """What the operating system says of this process (raftkv.server.telemetry.process reads it)."""
+    """The resource usage of this process, as reported by the operating system."""
 
     pid: int
     rss_bytes: int
@@ -27,10 +27,10 @@ class ProcessUsage:
 
 
 def clients_possible(wanted: int) -> int:
-    """Raise the limit of open files for ``wanted`` clients; how many of them it allows for, at least one.
+    """Raise the open file limit to fit ``wanted`` clients, and return how many it allows (at least one).
 
-    Without a limit of their own, clients would take the descriptor that the log needs for its next segment, and a log
-    that cannot be written stops the node.
+    Without this cap, clients could take the descriptor that the log needs for its next segment, and the node stops if
+    it cannot write its log.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = wanted + RESERVED_FILES
@@ -49,7 +49,7 @@ def _field_kib(lines: str, name: str) -> int:
 
 
 def read_process_usage(proc: Path = Path("/proc")) -> ProcessUsage:
-    """What the kernel says now. Where there is no /proc, memory is 0 (unknown) and the rest still holds."""
+    """Read the current usage. Without /proc, the memory figures are 0 (unknown) and the rest is still valid."""
     try:
         status = (proc / "self/status").read_text(encoding="ascii", errors="replace")
         meminfo = (proc / "meminfo").read_text(encoding="ascii", errors="replace")
@@ -67,7 +67,7 @@ def read_process_usage(proc: Path = Path("/proc")) -> ProcessUsage:
 
 
 def human_bytes(count: int) -> str:
-    """``1.50M``: as INFO shows an amount of memory."""
+    """Format a byte count as INFO does, for example ``1.50M``."""
     amount: float = count
     for unit in "BKMGT":
         if amount < 1024:

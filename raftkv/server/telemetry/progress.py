@@ -1,8 +1,7 @@
-"""How far the start of a node is: written by whoever recovers, read by ``/ready``, clients and the operator's terminal.
+"""Startup progress, updated by the recovery code and shown by ``/ready``, LOADING replies and the terminal.
 
-A start has phases, one after the other: ``log`` (bytes checked), ``snapshot`` (bytes loaded) and
-``replay`` (entries applied, up to the commit index that the leader told). The first two run on a
-thread, so that the event loop answers meanwhile.
+Startup has three phases: ``log`` (bytes verified), ``snapshot`` (bytes loaded) and ``replay`` (entries applied, up to
+the leader's commit index). The first two run on a thread, so that the event loop stays responsive.
 """
 
 from __future__ import annotations
@@ -18,35 +17,35 @@ Phase = Literal["log", "snapshot", "replay"]
 
 UNITS: Final[dict[Phase, str]] = {"log": "bytes", "snapshot": "bytes", "replay": "entries"}
 REWRITE_S: Final = 0.25
-"""How often the line on a terminal is written anew."""
+"""How often the progress line on a terminal is redrawn."""
 LOG_EVERY_S: Final = 5.0
-"""How often a line goes to the log where there is no terminal."""
+"""How often progress is logged when there is no terminal."""
 QUIET_S: Final = 1.0
-"""A start that takes no longer says nothing."""
+"""No progress is reported for a startup shorter than this."""
 RATE_AFTER_S: Final = 0.2
-"""A rate over less time than that is no rate."""
+"""The minimum time over which a rate is computed."""
 
 
 class AbandonedError(Exception):
-    """The node was told to stop while it recovered."""
+    """The node was asked to stop during recovery."""
 
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """The start at one moment."""
+    """The progress of recovery at one point in time."""
 
     phase: Phase
     done: int
     total: int
-    """0 while nobody knows."""
+    """0 while unknown."""
     unit: str
     rate: float
-    """Units a second since the phase began; 0 while it is too early to say."""
+    """Units per second since the phase began; 0 while it is too early to tell."""
     eta_s: float | None
-    """Until the end of the phase; None while it is too early to say."""
+    """The estimated time until the phase ends; None while it is too early to tell."""
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return the status in a JSON-serializable form."""
         eta_s = None if self.eta_s is None else round(self.eta_s, 1)
         return {"phase": self.phase, "done": self.done, "total": self.total, "unit": self.unit, "rate": round(self.rate), "eta_s": eta_s}  # fmt: skip
 
@@ -65,29 +64,29 @@ def _mib(size: float) -> str:
 
 
 class Progress:
-    """One thread at a time moves it on; any may look at it."""
+    """Tracks recovery progress. One thread at a time may update it, and any thread may read it."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self.began = monotonic()
         self.seconds: dict[Phase, float] = {}
-        """How long each phase took that is over."""
+        """The duration of each completed phase."""
         self.over = False
         self._abandoned = False
         self._phase: tuple[Phase, float] = ("log", self.began)
         self._at = (0, 0)
         self._works_since = self.began
-        """A phase may have to wait before it can begin, for a leader's word."""
+        """When work on the phase actually began. A phase may first have to wait for the leader."""
 
     def begin(self, phase: Phase) -> None:
-        """The phase before is over."""
+        """End the current phase and start the next."""
         self._close()
         self._at = (0, 0)
         self._works_since = self._monotonic()
         self._phase = (phase, self._works_since)
 
     def at(self, done: int, total: int) -> None:
-        """So far, in the phase's unit. Raises AbandonedError after :meth:`abandon`."""
+        """Record progress in the phase's unit. Raises AbandonedError after :meth:`abandon`."""
         if self._abandoned:
             raise AbandonedError
         self._at = (done, total)
@@ -95,21 +94,20 @@ class Progress:
             self._works_since = self._monotonic()
 
     def end(self) -> None:
-        """The node has caught up."""
+        """Mark recovery as complete: the node has caught up."""
         self._close()
         self.over = True
 
     def abandon(self) -> None:
-        """Whoever works gets AbandonedError when it next says how far it is."""
+        """Cancel recovery: the next :meth:`update` raises AbandonedError."""
         self._abandoned = True
 
     @property
     def age_s(self) -> float:
-        """Since the start began."""
+        """The time since startup began."""
         return self._monotonic() - self.began
 
     def picture(self) -> Picture:
-        """Now."""
         (phase, _), (done, total) = self._phase, self._at
         elapsed_s = self._monotonic() - self._works_since
         rate = done / elapsed_s if elapsed_s >= RATE_AFTER_S else 0.0
@@ -122,7 +120,7 @@ class Progress:
 
 
 async def tell_progress(progress: Progress, log: Logger, terminal: TextIO | None) -> None:
-    """Until the start is over: a line that is rewritten on ``terminal``, or else one in the log now and then."""
+    """Report progress until recovery ends, on a redrawn ``terminal`` line or else periodically in the log."""
     told_s = QUIET_S - LOG_EVERY_S
     try:
         while not progress.over:
@@ -131,7 +129,7 @@ async def tell_progress(progress: Progress, log: Logger, terminal: TextIO | None
             if progress.over or progress.age_s < QUIET_S or not picture.total:
                 continue
             if terminal is not None:
-                # The cursor goes back, so that a log record overwrites the line instead of standing behind it.
+                # Return the cursor to the start, so that a log record overwrites the line instead of following it.
                 _write(terminal, f"raftkv: {picture}\r")
             elif progress.age_s - told_s >= LOG_EVERY_S:
                 told_s = progress.age_s

@@ -1,7 +1,7 @@
-"""Commands that took long, newest first: SLOWLOG.
+"""SLOWLOG: the most recent slow commands.
 
-Arguments are shortened as Redis does, so that a slow MSET of a gigabyte costs the log a few kilobytes:
-https://redis.io/docs/latest/commands/slowlog-get/. Passwords never reach it (:func:`redacted`).
+Arguments are truncated as in Redis, so a slow one-gigabyte MSET takes only a few kilobytes here:
+https://redis.io/docs/latest/commands/slowlog-get/. Passwords are never stored (:func:`redacted`).
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from typing import Final
 from raftkv.commands.registry import Argv
 
 ARGUMENTS_MAX: Final = 32
-"""Arguments kept of one command; of a longer one the last of them says how many more there were."""
+"""Maximum arguments stored per command. If there are more, the last one states how many were omitted."""
 ARGUMENT_BYTES_MAX: Final = 128
-"""Bytes kept of one argument; a longer one is cut and says how many more there were."""
+"""Maximum bytes stored per argument. A longer one is truncated, with a note of how many bytes were omitted."""
 
 _REDACTED: Final = b"(redacted)"
 _CARRIERS: Final[dict[tuple[bytes, ...], int]] = {(b"acl", b"dryrun"): 3, (b"raft.session", b"run"): 5}
-"""After so many of their words comes another command."""
+"""Commands that wrap another command, with the position at which the wrapped command starts."""
 _PLAIN_RULE: Final = re.compile(
     rb"(?i)[-+~%&(][^<>]*|\)|(on|off|nopass|role:\w+|(all|no|reset|clear)(pass|keys|channels|commands|selectors)?)\)?"
 )
-"""What is no such rule may be a password that lacks its mark."""
+"""ACL rules that are safe to show. Anything else may be a password that lacks its ``>`` prefix."""
 _SECRET_SETTINGS: Final = frozenset(
     {b"requirepass", b"masterauth", b"peer_secret", b"peer-secret", b"admin_password", b"admin-password"}
 )
@@ -38,15 +38,15 @@ class SlowEntry:
     id: int
     """Grows by one with each entry; not reset by SLOWLOG RESET, as in Redis."""
     wall_s: int
-    """When it was noted, seconds since the epoch."""
+    """When the entry was recorded, in seconds since the epoch."""
     micros: int
-    """How long it took."""
+    """The command's duration."""
     argv: tuple[bytes, ...]
-    """Shortened and without secrets."""
+    """The command, truncated and with secrets redacted."""
     address: str
     """host:port of the client."""
     name: str
-    """CLIENT SETNAME's, or empty."""
+    """The name set with CLIENT SETNAME, or empty."""
 
 
 class Slowlog:
@@ -64,7 +64,7 @@ class Slowlog:
 
     @property
     def max_len(self) -> int:
-        """Entries kept; setting it drops the oldest that are too many (CONFIG SET slowlog-max-len)."""
+        """The number of entries kept. Lowering it drops the oldest (CONFIG SET slowlog-max-len)."""
         return self._entries.maxlen or 0
 
     @max_len.setter
@@ -88,12 +88,11 @@ class Slowlog:
         return len(self._entries)
 
     def reset(self) -> None:
-        """Forget every entry."""
         self._entries.clear()
 
 
 def redacted(argv: Sequence[bytes]) -> Sequence[bytes]:
-    """``argv`` with passwords replaced: of AUTH and ACL SETUSER, of HELLO and MIGRATE with AUTH, of CONFIG SET of a secret setting."""
+    """Return ``argv`` with the passwords of AUTH, ACL SETUSER, HELLO, MIGRATE and CONFIG SET redacted."""
     start = 0
     while (more := _CARRIERS.get(tuple(map(bytes.lower, argv[start : start + 2])))) and start + more < len(argv):
         start += more
@@ -117,7 +116,7 @@ def redacted(argv: Sequence[bytes]) -> Sequence[bytes]:
 
 
 def shortened(argv: Sequence[bytes]) -> tuple[bytes, ...]:
-    """At most ARGUMENTS_MAX words of at most ARGUMENT_BYTES_MAX bytes, with Redis' notes of what was cut."""
+    """Truncate to ARGUMENTS_MAX arguments of ARGUMENT_BYTES_MAX bytes, noting the omissions as Redis does."""
     if len(argv) <= ARGUMENTS_MAX:
         return tuple(_cut(word) for word in argv)
     kept = ARGUMENTS_MAX - 1

@@ -12,7 +12,7 @@ WARN_EVERY_S: Final = 10.0
 
 
 class SlowSyncs:
-    """Counts the syncs that took too long. The log's thread observes, the event loop's asks."""
+    """Counts slow fsyncs. The log thread records them, and the event loop thread reports them."""
 
     def __init__(self, bound_s: float = 0.0) -> None:
         self.bound_s = bound_s
@@ -22,13 +22,13 @@ class SlowSyncs:
         self._slowest_s = 0.0
 
     def observe(self, seconds: float) -> None:
-        """One sync took so long."""
+        """Record the duration of one fsync."""
         if seconds > self.bound_s > 0:
             self._slowest_s = max(self._slowest_s, seconds)
             self.total += 1
 
     def news(self, now: float) -> tuple[int, float] | None:
-        """(how many, the slowest) since this was last answered, if it is time to tell of them again."""
+        """Return (count, slowest duration) of the slow fsyncs since the last report, or None if no report is due."""
         if self.total == self._told or now - self._told_at < WARN_EVERY_S:
             return None
         count, slowest = self.total - self._told, self._slowest_s

@@ -1,4 +1,4 @@
-"""Clients that wait for an element: those of this node, and what a leader tells the others'."""
+"""Blocking commands: this node's blocked clients, and the delivery of their replies across the cluster."""
 
 from raftkv.server.waits.service import WaitingClients
 from raftkv.server.waits.teller import WAITS_MARK, Standing, Teller

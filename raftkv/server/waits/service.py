@@ -1,4 +1,4 @@
-"""Waiting clients of a running node: its links, its leadership, its event loop."""
+"""Connects the blocking-command logic to a running node's links, leadership and event loop."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from raftkv.server.waits.waiters import Waiters
 from raftkv.server.writes import LeaderTime, Ticker
 
 LIFE_DIGITS: Final = 16
-"""Of the boot id: enough to tell the lives of one node apart."""
+"""The boot id digits in an origin name: enough to distinguish the incarnations of one node."""
 
 
 class WaitingClients:
-    """Implements :class:`raftkv.server.waits.teller.Office`."""
+    """Owns a node's blocked clients and reply dispatcher. Implements :class:`raftkv.server.waits.teller.Office`."""
 
     def __init__(
         self, raft: RaftNode, machine: StateMachine, time: LeaderTime, ticker: Ticker, submit: Callable[[Ticket], None],
         request_s: float, header: Callable[[int], bytes],
     ) -> None:  # fmt: skip
-        """``submit`` brings a write to the leader, wherever it is."""
+        """``submit`` sends a write to the leader, from any node."""
         self._raft = raft
         self._header = header
         self._submit = submit
@@ -52,21 +52,21 @@ class WaitingClients:
 
     # ------------------------------------------------------------ events
     def step(self) -> None:
-        """Now and then."""
+        """Run periodic housekeeping."""
         self.waiters.step(self.term)
         self.teller.step()
 
     def on_link(self, peer: str, up: bool) -> None:
-        """What was on a link that broke is lost."""
+        """Resynchronize after a link change, because messages on a broken link are lost."""
         info = self._raft.links.info.get(peer)
         if up and info is not None:
-            if self._raft.links.both_ways(peer):  # else its silence would mean that it has given nothing
+            if self._raft.links.both_ways(peer):  # otherwise its silence would be taken to mean that it delivered nothing
                 self.teller.met(home_of(peer, info.boot_id))
             self.teller.greet(peer)
         if peer == self._raft.leader_id:
             self.waiters.ask_all()
 
-    # ------------------------------------------------------------ Office
+    # ------------------------------------------------------------ LeadershipView
     @property
     def term(self) -> int:
         return self._raft.replica.core.term
@@ -87,10 +87,10 @@ class WaitingClients:
         raft = self._raft
         node = node_of(home)
         if node == raft.me.node_id:
-            return "there" if home == self.waiters.home else "over"
+            return "reachable" if home == self.waiters.home else "ended"
         if raft.links.both_ways(node) and raft.hears(node):
-            return "there" if home_of(node, raft.links.info[node].boot_id) == home else "over"
-        return "over" if raft.links.has_ended(node) or node not in raft.replica.core.others else "silent"
+            return "reachable" if home_of(node, raft.links.info[node].boot_id) == home else "ended"
+        return "ended" if raft.links.has_ended(node) or node not in raft.replica.core.others else "silent"
 
     def send(self, node: str, data: bytes) -> bool:
         return self._raft.send_application(node, data, answers=True)
@@ -101,7 +101,7 @@ class WaitingClients:
 
 
 def home_of(node: str, boot_id: str) -> bytes:
-    """What a life of a node is called."""
+    """Return the origin name that identifies one incarnation of a node."""
     return f"{node}/{boot_id[:LIFE_DIGITS]}".encode()
 
 

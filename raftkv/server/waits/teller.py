@@ -1,12 +1,13 @@
-"""Passes answers on to clients that wait for an element, wherever they are connected.
+"""Delivers replies to blocked clients, on whichever node they are connected to (their origin).
 
-A client may be gone by the time at which there is something for it: with its connection, or with its whole node. Then the
-element has to go back, but not if the client has got it. **So whoever gives an element says so to all members first**, in the
-same moment. What a process has sent arrives, also when it ends: of a node that has ended is therefore known what it has
-given. A node that is only silent may go on giving what it was told, and nothing else. If all who have heard a node
-have ended too, what it may have been told counts as given.
+By the time an element is popped for a client, its connection or its whole node may be gone. The element must then be
+put back, unless the client did receive it. **A node therefore announces each delivery to all members just before it
+makes it.** Data that a process has sent still arrives after the process exits, so the deliveries of a dead node are
+known. A node that is merely silent may still deliver the replies that it was sent, but no others. If all the nodes that
+received a node's announcements have died too, every reply that may have been sent to it counts as delivered.
 
-The leader tells answers of its own term. A home that may have missed one asks again, and takes it from the log.
+The leader sends the replies produced in its own term. If an origin may have missed a reply, it resubmits the request
+and takes the reply from the log.
 """
 
 from __future__ import annotations
@@ -25,39 +26,41 @@ from raftkv.replicator import Applied
 from raftkv.server.waits.waiters import Answer, Waiters
 
 WAITS_MARK: Final = b"W"
-"""Begins each message. A parcel of forwarded writes, an array in MessagePack, cannot begin with it."""
+"""The type prefix of these messages. A forwarding message, which is a MessagePack array, cannot start with it."""
 ANSWER_BYTES_MAX: Final = 1 << 20
-"""A larger answer is not sent to a node that has it in its log."""
+"""A larger reply is not sent: the origin takes it from its own log instead."""
 HOMES_MAX: Final = 100
-"""What a home gave that is not remembered any more counts as all that it was to give."""
+"""Maximum origins whose announcements are tracked. For an older origin, every reply counts as delivered."""
 
-Standing: TypeAlias = Literal["there", "silent", "over"]
+Standing: TypeAlias = Literal["reachable", "silent", "ended"]
 _Turn: TypeAlias = tuple[int, int]
-"""A client, and which of its commands."""
+"""(client, sequence number of its blocking command)."""
 
 
 class Told(msgspec.Struct, array_like=True):
-    """An answer for a client."""
+    """The reply to a blocked client's command."""
 
     client: int
     turn: int
     index: int
-    """The entry that made it."""
+    """The log entry that produced the reply."""
     answer: Answer | None
-    """None: the home is to ask the log."""
+    """None means that the origin must recover the reply from the log."""
 
 
 class Message(msgspec.Struct, array_like=True):
-    """From the leader to a home; from a home to everybody; from everybody to who was away, about all homes."""
+    """Replies from the leader to an origin, an origin's delivery announcement, or such an announcement relayed to a
+    reconnected node.
+    """
 
     home: bytes
     answers: list[Told] = []
     given: list[tuple[int, int, int]] = []
-    """What the home gives to its clients now: client, turn and entry."""
+    """The replies that the origin is delivering now, as (client, sequence number, log index)."""
     before: int = 0
-    """Answers of entries up to this one may be given without being named."""
+    """Replies from entries up to this index may have been delivered without being listed."""
     is_hearsay: bool = False
-    """Somebody else says so than the home."""
+    """Whether the message is relayed by a node other than the origin."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -65,7 +68,7 @@ _decode = msgspec.msgpack.Decoder(Message).decode
 
 
 class Office(Protocol):
-    """This node among the others."""
+    """The dispatcher's view of leadership and of the other members."""
 
     @property
     def term(self) -> int: ...
@@ -79,30 +82,35 @@ class Office(Protocol):
         ...
 
     def is_own(self, index: int) -> bool:
-        """Whether an entry was made in this term."""
+        """Return whether the entry was created in the current term."""
         ...
 
     def standing(self, home: bytes) -> Standing:
-        """Whether this life of a node can be reached; ``over`` if it has ended."""
+        """Return whether this incarnation of a node is reachable, silent or known to have ended."""
         ...
 
     def send(self, node: str, data: bytes) -> bool:
-        """False when it certainly did not leave."""
+        """Send a message. Return False if it definitely was not sent."""
         ...
 
     def send_all(self, data: bytes) -> None:
-        """To each other member that can be reached."""
+        """Send a message to every reachable peer."""
         ...
 
 
 class Teller:
-    """Hears from the state machine (:class:`raftkv.machine.waiting.Listener`) of every node."""
+    """Routes replies from the state machine to blocked clients, and cleans up after dead origins.
+
+    It runs on every node, as a :class:`raftkv.machine.waiting.Listener`.
+    """
 
     def __init__(
         self, waiters: Waiters, machine: StateMachine, office: Office, order: Callable[[Group, Applied], None],
         call_soon: Callable[[Callable[[], None]], object],
     ) -> None:  # fmt: skip
-        """``order`` proposes a group as the leader, now or never; ``call_soon`` runs a function when the entry is applied."""
+        """``propose`` proposes a group as the leader, without retry. ``call_soon`` runs a function after the current
+        apply.
+        """
         self._waiters = waiters
         self._machine = machine
         self._office = office
@@ -110,24 +118,24 @@ class Teller:
         self._call_soon = call_soon
         self._is_due = self._asks_all = False
         self._from_log: list[Told] = []
-        """What clients of this node get from there."""
+        """Replies for local clients that were taken from the log."""
         self._given: dict[bytes, dict[int, _Turn]] = {}
-        """The last answer that each home has given to each client: turn and entry."""
+        """The last reply that each origin has delivered to each client, as (sequence number, log index)."""
         self._heard_since: dict[bytes, int] = {}
-        """What a home has given of later entries is known here. The home that was met last is at the end."""
+        """For each origin, the index after which all its deliveries are known here. The latest to connect is last."""
         self._last_given = 0
         self._term = 0
-        """Of the leadership that the rest is about."""
+        """The leadership term that the fields below belong to."""
         self._began: int | None = None
-        """Before its first answer. What is later was told by this node, or to nobody."""
+        """The index before this term's first reply. Later replies were sent by this node or not at all."""
         self._fresh: list[Wait] = []
-        """Answers to be told."""
+        """Replies waiting to be sent."""
         self._untold: dict[bytes, set[_Turn]] = {}
-        """Those that could not be, by home."""
+        """Replies that have not been sent successfully, by origin."""
         self._burying: set[bytes] = set()
-        """Homes about which an order is on its way. Nothing is told there, as it may be on its way back."""
+        """Origins with a cleanup entry in flight. They are sent no replies, because the elements may be put back."""
 
-    # ------------------------------------------------------------ while an entry is applied
+    # ------------------------------------------------------------ during apply
     def answered(self, wait: Wait) -> None:
         if wait.asked:
             if wait.home == self._waiters.home:
@@ -153,7 +161,7 @@ class Teller:
         self._soon()
 
     def _leads(self) -> bool:
-        """Whether this node does. What was known under an earlier leadership of its own is forgotten."""
+        """Return whether this node is the leader, and reset the state left from an earlier term as leader."""
         leads = self._office.leads
         if leads and self._term != self._office.term:
             self._term = self._office.term
@@ -165,7 +173,7 @@ class Teller:
             self._is_due = True
             self._call_soon(self._take_turn)
 
-    # ------------------------------------------------------------ after it
+    # ------------------------------------------------------------ after apply
     def _take_turn(self) -> None:
         self._is_due = False
         from_log, self._from_log = self._from_log, []
@@ -186,7 +194,7 @@ class Teller:
             if home == self._waiters.home:
                 self._untold.pop(home, None)
                 self._give(answers)
-            elif self._office.standing(home) == "there" and self._send(home, answers):
+            elif self._office.standing(home) == "reachable" and self._send(home, answers):
                 self._untold[home] -= {(one.client, one.turn) for one in answers}
             else:
                 self.step()
@@ -198,7 +206,7 @@ class Teller:
         return self._office.send(node_of(home), _said(Message(home, list(answers))))
 
     def _give(self, answers: Sequence[Told]) -> None:
-        """Say so, and do it."""
+        """Announce the deliveries to all peers, then deliver the replies to the local clients."""
         given = [
             (one.client, one.turn, one.index)
             for one in answers
@@ -211,25 +219,25 @@ class Teller:
             self._waiters.answered(one.client, one.turn, one.answer)
 
     def on_message(self, data: bytes) -> None:
-        """Of the leader, or of a home. Raises ProtocolError for what no node of this version sends."""
+        """Handle a message from the leader or from an origin. Raises ProtocolError if it is malformed."""
         try:
             message = _decode(data[len(WAITS_MARK) :])
         except msgspec.DecodeError as error:
-            msg = f"a message of {len(data)} bytes about waiting clients cannot be read ({error})"
+            msg = f"a message of {len(data)} bytes about blocked clients cannot be read ({error})"
             raise ProtocolError(msg) from error
         if message.given:
             known = self._given.setdefault(message.home, {})
-            for client, turn, index in message.given:  # hearsay may be older than what is known
+            for client, turn, index in message.given:  # a relayed announcement may be out of date
                 known[client] = max((turn, index), known.get(client, (0, 0)))
         if message.is_hearsay:
             self._heard_since.setdefault(message.home, message.before)
         elif message.before:
             self._heard_since[message.home] = max(self._heard_since.get(message.home, 0), message.before)
-        if message.home == self._waiters.home:  # else it is for a former life
+        if message.home == self._waiters.home:  # otherwise it is for an earlier incarnation
             self._give(message.answers)
 
     def greet(self, node: str) -> None:
-        """There is a new connection to a node: what was on the last one may be lost, and what it knew."""
+        """Resend the known deliveries to a reconnected node, which may have lost messages or restarted."""
         if self._last_given:
             self._office.send(node, _said(Message(self._waiters.home, before=self._last_given)))
         for home in [one for one in self._machine.waiting.homes if one in self._heard_since]:
@@ -238,14 +246,14 @@ class Teller:
             self._office.send(node, _said(said))
 
     def met(self, home: bytes) -> None:
-        """There is a new connection from a home, and it greets."""
+        """Start tracking the announcements of an origin that has just connected."""
         self._heard_since[home] = self._heard_since.pop(home, 0)
         if len(self._heard_since) > HOMES_MAX:
             del self._heard_since[next(iter(self._heard_since))]
 
-    # ------------------------------------------------------------ homes that are gone
+    # ------------------------------------------------------------ unreachable origins
     def step(self) -> None:
-        """Now and then, and when something could not be told: let nobody wait at nodes that cannot be reached."""
+        """Cancel the blocked requests of unreachable origins. Called periodically, and when a reply cannot be sent."""
         for home in list(self._given):
             self._forget_given(home)
         places = self._machine.waiting.homes
@@ -253,13 +261,13 @@ class Teller:
             return
         for home in [home for home in places if home not in self._burying]:
             standing = self._office.standing(home)
-            if standing == "over" and self._office.has_caught_up:  # else given answers would pass for new ones
+            if standing == "ended" and self._office.has_caught_up:  # otherwise delivered replies would look new
                 since = self._heard_since.get(home, self._machine.index if self._began is None else self._began)
                 given = [(client, turn) for client, (turn, _) in self._given.get(home, {}).items()]
                 self._bury(home, over(home, since, given))
             elif standing == "silent":
                 untold = [turn for turn in sorted(self._untold.get(home, ())) if self._stands(home, *turn)]
-                if untold:  # else it may be back before there is something for it, and keeps its place
+                if untold:  # otherwise its clients keep their queue positions, as it may return in time
                     self._bury(home, gone(home, untold))
 
     def _bury(self, home: bytes, group: Group) -> None:
@@ -267,12 +275,12 @@ class Teller:
         self._order(group, partial(self._buried, home))
 
     def _buried(self, home: bytes, _result: object, error: RaftKVError | None) -> None:
-        """It was, when the state machine said so. An order that may still be carried out is not repeated."""
+        """Allow a retry only after a definite failure. Success is reported by the state machine."""
         if error is not None and error.definite:
             self._burying.discard(home)
 
     def _forget_given(self, home: bytes) -> None:
-        """What the state has forgotten."""
+        """Drop the delivery records of replies that the state machine no longer holds."""
         known = self._given[home]
         for client, (turn, index) in list(known.items()):
             if index <= self._machine.index and not self._stands(home, client, turn):
@@ -281,13 +289,13 @@ class Teller:
             del self._given[home]
 
     def _stands(self, home: bytes, client: int, turn: int) -> bool:
-        """Whether the state has such an answer."""
+        """Return whether the state machine still holds this reply."""
         wait = self._machine.waiting.homes.get(home, {}).get(client)
         return wait is not None and wait.turn == turn and wait.answer is not None
 
 
 def node_of(home: bytes) -> str:
-    """The node whose life it is."""
+    """Return the node id in an origin name."""
     return home.decode().rpartition("/")[0]
 
 

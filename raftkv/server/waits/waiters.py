@@ -1,9 +1,9 @@
-"""The clients of this node that wait for an element.
+"""This node's clients that are blocked in a blocking command.
 
-What they ask for is an entry of the log, and the state machine remembers it (:mod:`raftkv.machine.waiting`). Its answer
-comes from the leader, or from the log once this node has asked again. It asks again whenever it may have missed something:
-another node leads, the link to the leader broke, the cluster took this node for dead. Asking again for the same turn of
-the same place changes nothing, so it may be done at any time.
+Each blocking request is a log entry, and the state machine records it (:mod:`raftkv.machine.waiting`). The reply comes
+from the leader, or from the log after this node has resubmitted the request. The node resubmits whenever it may have
+missed a reply: the leader changed, the link to the leader broke, or the cluster declared this node dead. Resubmitting
+the same slot and sequence number is idempotent, so it is safe at any time.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from raftkv.machine.waiting import asking, leaving, unblocking
 from raftkv.replicator import Applied
 
 ASK_AGAIN_S: Final = 0.05
-"""After an order whose outcome nobody could tell."""
+"""The delay before retrying a submission whose outcome is unknown."""
 REST_S: Final = 5.0
-"""The state forgets a client's last answer when it has not waited again for so long."""
+"""A client's last reply is removed from the state machine when the client has not blocked again for this long."""
 SWEEP_S: Final = 1.0
 TIMER_S_MAX: Final = 10.0
-"""A timer outlives its answered command: a busy consumer with a timeout of hours must not pile them up."""
+"""The longest timer. Timers outlive their commands, and a busy consumer with long timeouts must not pile them up."""
 
 Answer: TypeAlias = tuple[bytes, bytes]
-"""In RESP2 and RESP3."""
+"""A reply encoded in both RESP2 and RESP3."""
 Done: TypeAlias = Callable[[Answer | None, RaftKVError | None], bool]
-"""The answer, or why there is none: then nothing was done. Says whether the client takes it, or is gone."""
+"""Receives the reply, or an error if the command had no effect. Returns False if the client is gone."""
 NIL: Final[Answer] = (b"*-1\r\n", b"_\r\n")
 
 
@@ -42,29 +42,29 @@ class Wish:
     argv: Argv
     database: int
     patience_ms: int
-    """0: it waits for as long as it takes."""
+    """0 blocks forever."""
     done: Done
-    """Called once, unless the client leaves."""
+    """Called once, unless the client disconnects."""
     waits: Callable[[], None]
-    """Called whenever it was asked for, may be in the log, and has no answer yet."""
+    """Called after each submission that may have reached the log, while there is no reply yet."""
     run: Run | None = None
-    """The request of a session that it is."""
+    """The session request that wraps the command, if any."""
     until: float = math.inf
 
 
 @dataclass(slots=True, eq=False)
 class Place:
-    """Where one client waits, again and again."""
+    """A client's identity in the replicated wait queues, reused for its successive blocking commands."""
 
     number: int
     client: int
     turn: int = 0
-    """Counts its blocking commands."""
+    """The sequence number of the client's latest blocking command."""
     got: int = 0
-    """It has the answers up to this turn."""
+    """The sequence number up to which the client has received its replies."""
     wish: Wish | None = None
     is_ordered: bool = False
-    """The wish may be in the log."""
+    """Whether the request may be in the log."""
     is_asking: bool = False
     asks_again: bool = False
     is_left: bool = False
@@ -72,7 +72,7 @@ class Place:
 
 
 class Waiters:
-    """Of one life of a node."""
+    """The blocked clients of one incarnation of a node."""
 
     def __init__(
         self,
@@ -84,8 +84,8 @@ class Waiters:
         *,
         request_s: float,
     ) -> None:
-        """``home`` names this life of this node. ``order`` brings a group into the log, whoever leads; ``let_pass`` has the
-        log pass this moment.
+        """``origin`` names this incarnation. ``submit`` commits a group through the leader, and ``tick`` advances the
+        log's time.
         """
         self.home = home
         self._order = order
@@ -99,11 +99,11 @@ class Waiters:
         self._sweeps_at = 0.0
         self._term = 0
         self._leaving: dict[int, int] = {}
-        """Places that the log shall forget, and up to which turn they got their answers."""
+        """Slots to remove from the state machine, each with the sequence number of its last received reply."""
 
     # ------------------------------------------------------------ clients
     def wait(self, client: int, wish: Wish) -> None:
-        """A client waits for nothing else now."""
+        """Submit a blocking command. The client must have no other command in flight."""
         place = self._clients.get(client) or self._seat(client)
         place.turn += 1
         place.wish, place.is_ordered = wish, False
@@ -113,13 +113,13 @@ class Waiters:
         self._ask(place)
 
     def leave(self, client: int) -> None:
-        """Its connection has ended: what it has not got goes back."""
+        """Release a client's slot. Any element that it has not received is put back."""
         place = self._clients.pop(client, None)
         if place is not None:
             self._give_up(place)
 
     def unblock(self, client: int, done: Applied, *, error: bool = False) -> None:
-        """Answer a client now; ``done`` gets 1 if it was waiting."""
+        """Unblock a client now. ``done`` receives 1 if the client was blocked."""
         place = self._clients.get(client)
         if place is None or place.wish is None:
             done(0, None)
@@ -135,7 +135,7 @@ class Waiters:
         del self._places[place.number]
         place.wish, place.is_left = None, True
         self._leaving[place.number] = place.got
-        if not place.is_asking:  # else it would be forgotten before it is known
+        if not place.is_asking:  # otherwise the removal could precede the request in the log
             self._forget(place.number, place.got)
 
     def _forget(self, number: int, got: int) -> None:
@@ -148,9 +148,9 @@ class Waiters:
         self._leaving[number] = got
         self._order(leaving(self.home, number, got), forgotten)
 
-    # ------------------------------------------------------------ asking
+    # ------------------------------------------------------------ submitting
     def ask_all(self) -> None:
-        """Some answers, or the questions, may be lost."""
+        """Resubmit every blocked request, because requests or replies may have been lost."""
         for place in list(self._places.values()):
             if place.wish is not None:
                 self._ask(place)
@@ -175,7 +175,7 @@ class Waiters:
             self._go_on(place, wish, error)
 
     def _go_on(self, place: Place, wish: Wish, error: RaftKVError | None) -> None:
-        """A refusal is the client's only if every question for its wish was refused."""
+        """Handle a submission's outcome. The client gets an error only if every submission definitely failed."""
         if error is None or not error.definite:
             place.is_ordered = True
             wish.waits()
@@ -198,20 +198,20 @@ class Waiters:
             self._later(wish.until + self.request_s - self._monotonic(), partial(self._lose_patience, place, wish))
 
     def _lose_patience(self, place: Place, wish: Wish) -> None:
-        """Its time is over, and nobody leads who could say so. Should it have got something, that goes back."""
+        """Reply nil because no leader has confirmed the timeout. Any element popped for the client is put back."""
         if place.wish is wish:
             self._give_up(place)
             self._seat(place.client)
             wish.done(NIL, None)
 
-    # ------------------------------------------------------------ answers
+    # ------------------------------------------------------------ replies
     def awaits(self, number: int, turn: int) -> bool:
-        """Whether the client still wants that answer."""
+        """Return whether the client is still waiting for this reply."""
         place = self._places.get(number)
         return place is not None and place.turn == turn and place.wish is not None
 
     def answered(self, number: int, turn: int, answer: Answer | None) -> None:
-        """A client's answer. None: the leader cannot tell it, and the log shall."""
+        """Deliver a reply. None means that the leader cannot send it, so it must be recovered from the log."""
         place = self._places.get(number)
         if place is not None and self.awaits(number, turn):
             if answer is None:
@@ -219,7 +219,7 @@ class Waiters:
             else:
                 self._end(place, answer, None)
         elif answer is not None and number not in self._leaving and (place is None or turn > place.got):
-            self._forget(number, 0 if place is None else place.got)  # nobody here has asked for it, or wants it still
+            self._forget(number, 0 if place is None else place.got)  # no local client wants this reply
 
     def _end(self, place: Place, answer: Answer | None, error: RaftKVError | None) -> None:
         wish, got = place.wish, place.got
@@ -230,7 +230,9 @@ class Waiters:
             self.leave(place.client)
 
     def step(self, term: int) -> None:
-        """Now and then. What the leader of another term was to tell is lost."""
+        """Resubmit after a term change, since the old leader's replies are lost, and release idle slots. Called
+        periodically.
+        """
         if term != self._term:
             self._term = term
             self.ask_all()
@@ -239,4 +241,4 @@ class Waiters:
             self._sweeps_at = now + SWEEP_S
             for place in list(self._clients.values()):
                 if place.wish is None and place.rests_since < now - REST_S:
-                    self.leave(place.client)  # the state need not remember its last answer
+                    self.leave(place.client)  # the state machine need not keep its last reply

@@ -1,4 +1,4 @@
-"""From a client's write to a log entry, on the leader or by way of it."""
+"""The write path: turns client writes into log entries, on the leader or by forwarding to it."""
 
 from raftkv.server.writes.calls import CALL_MARK, EVENTUAL_MARK, PeerCalls
 from raftkv.server.writes.cluster_version import ClusterVersion

@@ -1,8 +1,8 @@
-"""What a node asks other members to do, besides the writes of clients: sync the log, compact it, prepare to leave,
-confirm a change of users.
+"""RPCs between members other than forwarded writes: sync the log, compact it, drain before removal, confirm an ACL
+change.
 
-A call may be done twice, or for nothing: both are harmless. So an answer that is lost is an error, and who still wants
-the outcome asks again. Calls and answers share the links with forwarded writes; their first byte tells them apart.
+Repeated or unnecessary calls are harmless. A lost response is therefore reported as an error, and the caller may retry.
+Calls share the links with forwarded writes, and are distinguished by their first byte.
 """
 
 from __future__ import annotations
@@ -19,28 +19,28 @@ from raftkv.errors import BusyError, ForwardedError, NoLeaderError, ProtocolErro
 from raftkv.replicator import Compacted
 
 CALL_MARK: Final = b"C"
-"""Begins each message. A parcel of forwarded writes, an array in MessagePack, cannot begin with it."""
+"""The type prefix of these messages. A forwarding message, which is a MessagePack array, cannot start with it."""
 EVENTUAL_MARK: Final = b"E"
-"""The same of messages about eventual databases (:mod:`raftkv.server.eventual`)."""
+"""The type prefix of messages about eventual databases (:mod:`raftkv.server.eventual`)."""
 CALLS_MAX: Final = 10_000
-"""Calls of this node without an answer; one more is refused as busy."""
+"""Maximum outstanding calls from this node. Further calls fail as busy."""
 GRACE_S: Final = 1.0
-"""An answer to a sync is waited for this much longer than the request timeout, within which the other node gives up."""
+"""How much longer than the request timeout to wait for a response, since the peer gives up within that timeout."""
 COMPACT_S: Final = 600.0
-"""How long an answer to a compaction is waited for: a snapshot of a large state takes minutes."""
+"""The timeout of a compaction call. A snapshot of a large state takes minutes."""
 
 Task: TypeAlias = Literal["sync", "compact", "part", "users"]
 CallDone: TypeAlias = Callable[[Compacted | None, RaftKVError | None], None]
 
 
 class _Message(msgspec.Struct, array_like=True):
-    """A call, or (``is_answer``) what became of it."""
+    """A call, or its response if ``is_response`` is set."""
 
     number: int
     task: Task
     is_answer: bool
     index: int = 0
-    """sync: the committed entry that must be on disk; users: that must count."""
+    """For ``sync``, the committed entry that must be on disk. For ``users``, the entry that must be in effect."""
     compacted: tuple[int, int, int] | None = None
     error: tuple[str, str, bool] | None = None
     """(code, message, definite)."""
@@ -58,7 +58,7 @@ class _Asked:
 
 
 class PeerCalls:
-    """Both sides: calls of this node, and those of others to it."""
+    """Sends calls to peers and serves the calls that they send."""
 
     def __init__(self, raft: RaftNode, clock: Clock, compact: Callable[[CallDone], None], *, request_s: float) -> None:
         """``compact`` compacts the log of this node."""
@@ -66,17 +66,17 @@ class PeerCalls:
         self.request_s = request_s
         self._clock = clock
         self._compact = compact
-        self._number = int(raft.me.boot_id[:15], 16)  # an answer to a call of this node's former life finds nobody
+        self._number = int(raft.me.boot_id[:15], 16)  # so that responses to an earlier incarnation match no call
         self._asked: dict[int, _Asked] = {}
         self.part: Callable[[Callable[[], None]], None] = lambda done: done()
         """Prepares this node for its removal."""
         self.enforce: Callable[[int, Callable[[RaftKVError | None], None]], None] = lambda _index, done: done(None)
-        """Calls back when the change of users in an entry counts at this node."""
+        """Calls back once the ACL change in the given entry is in effect on this node."""
 
     def ask(self, peer: str, task: Task, index: int, done: CallDone) -> None:
-        """Have ``peer`` sync its log up to the committed entry ``index``, or compact it (``index`` 0)."""
+        """Request ``task`` from ``peer``. ``index`` is the entry to sync or enforce, and 0 for the other tasks."""
         if len(self._asked) >= CALLS_MAX:
-            done(None, BusyError(f"{CALLS_MAX} calls to other nodes are without an answer; try again"))
+            done(None, BusyError(f"{CALLS_MAX} calls to other nodes are outstanding; try again"))
             return
         self._number += 1
         call = _Message(self._number, task, is_answer=False, index=index)
@@ -91,26 +91,26 @@ class PeerCalls:
 
     # ------------------------------------------------------------ events
     def on_link(self, peer: str, up: bool) -> None:
-        """A link broke, in one direction or both: the answers to come over it may not."""
+        """Fail the outstanding calls to a peer whose link broke in either direction."""
         if not up:
             self._give_up([number for number, one in self._asked.items() if one.peer == peer], "the link broke")
 
     def sweep(self) -> None:
-        """Give up what nobody answered in time."""
+        """Fail the calls that have timed out."""
         if self._asked:
             now = self._clock.monotonic()
-            self._give_up([number for number, one in self._asked.items() if one.deadline <= now], "no answer in time")
+            self._give_up([number for number, one in self._asked.items() if one.deadline <= now], "timed out")
 
     def _give_up(self, numbers: list[int], why: str) -> None:
         for number in numbers:
             lost = self._asked.pop(number)
-            lost.done(None, NoLeaderError(f"{lost.peer} did not say what became of it: {why}"))
+            lost.done(None, NoLeaderError(f"{lost.peer} did not report the outcome: {why}"))
 
     def on_message(self, peer: str, data: bytes) -> None:
-        """A call of ``peer``, or its answer. Raises ProtocolError for what no node of this version sends."""
+        """Handle a call or a response from ``peer``. Raises ProtocolError if it is malformed."""
         try:
             message = _decode(data[len(CALL_MARK) :])
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:  # the latter for text that is no UTF-8
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:  # the latter for invalid UTF-8
             msg = f"call of {len(data)} bytes cannot be read ({error})"
             raise ProtocolError(msg) from error
         if not message.is_answer:

@@ -28,7 +28,7 @@ from raftkv.versions import LATEST, V1, V3, V4
 UNKNOWN: Final = 0
 """In place of the version of a member that has not connected since this process started."""
 Held: TypeAlias = deque[tuple[Ticket, float]]
-"""Tickets on their way to the leader, each with its deadline."""
+"""Requests waiting to be sent to the leader, each with its deadline."""
 
 
 class MemberVersion(NamedTuple):
@@ -58,14 +58,14 @@ class ClusterVersion:
         self._machine = machine
         self._log = log
         self._stamped = (0, V1)
-        """Term and version of the last entry made here: within a term, versions never go down."""
+        """The term and version of the last entry proposed here. Within a term, versions never decrease."""
         self._raising = False
         self._reported = machine.cluster_version
         raft.links.cluster_version = lambda: machine.cluster_version
 
     # ------------------------------------------------------------ members
     def _members(self) -> list[MemberVersion]:
-        """All that have a say, learners included."""
+        """Return every member that constrains the version, learners included."""
         me, links = self._raft.me, self._raft.links
         found = [MemberVersion(me.node_id, me.version, me.version_limit, connected=True)]
         for member in self._raft.replica.membership.latest.members:
@@ -75,7 +75,7 @@ class ClusterVersion:
             supported, limit = (UNKNOWN, UNKNOWN) if info is None else (info.version, info.version_limit)
             if member.disk:
                 found.append(MemberVersion(member.node_id, supported, limit, links.linked(member.node_id)))
-            elif supported != UNKNOWN:  # its first handshake is through, and the link is about to stand
+            elif supported != UNKNOWN:  # its first handshake is complete, and the link is about to come up
                 found.append(MemberVersion(member.node_id, supported, limit, connected=True))
         return found
 
@@ -85,7 +85,7 @@ class ClusterVersion:
     # ------------------------------------------------------------ the leader
     @property
     def current(self) -> int:
-        """The version of an entry that is made now."""
+        """The version that an entry created now would carry."""
         if self._machine.cluster_version == LATEST:
             return LATEST
         return max(self._reached, self._agreed())
@@ -138,15 +138,15 @@ class ClusterVersion:
         self._raising = False
 
     def refusal(self, need: Need) -> CommandError:
-        """The answer to a request that needs more than :attr:`current`."""
+        """Return the error for a request that needs a version above :attr:`current`."""
         return _refusal(need, [one for one in self._members() if one.accepted < need.version])
 
     # ------------------------------------------------------------ a follower of an older leader
     def forwardable(self, leader: str, held: Held) -> Held:
-        """Refuse those of the tickets that must not be forwarded to ``leader``, and return the rest.
+        """Reject the requests that must not be forwarded to ``leader``, and return the rest.
 
-        From version 4 on a leader checks requests itself. An earlier one logs whatever it gets, so the follower refuses
-        what a member is known not to accept.
+        From version 4 on, a leader checks requests itself. An older leader logs whatever it receives, so the follower
+        rejects anything that a member is known not to accept.
         """
         if self._machine.cluster_version >= V4 or self._raft.supports(leader, V4):
             return held

@@ -1,7 +1,7 @@
-"""The messages that carry forwarded writes to the leader, and their answers back.
+"""The messages that carry forwarded writes to the leader, and their responses back.
 
-The encoding is a MessagePack array. Nodes below cluster version 4 know the fields up to ``term``, and ignore the later ones,
-which are left empty while such a node may be a member.
+The encoding is a MessagePack array. Nodes below cluster version 4 know the fields up to ``term``, and ignore the later
+ones, which are left empty while such a node may be a member.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from raftkv.protocol.replies import NIL_ARRAY, Raw
 from raftkv.server.clients import Ticket
 
 MESSAGE_BYTES: Final = 16 * 1024 * 1024
-"""Requests or answers that share one message take at most so much; a larger one goes alone."""
+"""The maximum size of the requests or responses that share a message. A larger one is sent alone."""
 GRACE_S: Final = 1.0
-"""How much longer than the leader's own timeout a follower waits for its answer."""
+"""How much longer than the leader's own timeout a follower waits for the response."""
 
 WireError: TypeAlias = tuple[str, str, bool]
 """(code, message, definite)."""
@@ -57,37 +57,37 @@ class Rejection(msgspec.Struct, array_like=True):
 
 
 class Message(msgspec.Struct, array_like=True):
-    """Requests, or answers and rejections."""
+    """A forwarding message: either requests, or responses and rejections."""
 
     numbers: list[int]
     protos: list[int]
     entry: bytes
-    """One group for each request, in the form of a log entry (its stamp and version mean nothing)."""
+    """One group per request, encoded as a log entry whose timestamp and version are ignored."""
     answers: list[Answer]
     term: int = 0
-    """The leader's term that the sender knew: requests that were under way for longer must not be run now."""
+    """The leader's term as known to the sender. Requests delayed into another term must not be run."""
     batch: BatchId | None = None
     rejections: list[Rejection] = []
 
 
 Send: TypeAlias = Callable[[str, Message], bool]
-"""Sends a message to a node, which may be this one. Returns False if it definitely did not leave."""
+"""Sends a message to a node, which may be this one. Returns False if it definitely was not sent."""
 
 encode_message: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(Message).decode
 
 
 def decode_message(data: bytes) -> Message:
-    """Raises ProtocolError if ``data`` is no message."""
+    """Decode a message. Raises ProtocolError if it is malformed."""
     try:
         return _decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:  # the latter for text that is no UTF-8
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:  # the latter for invalid UTF-8
         msg = f"forwarding message of {len(data)} bytes cannot be read ({error})"
         raise ProtocolError(msg) from error
 
 
 def requests(first: int, tickets: Sequence[Ticket], term: int, batch: BatchId | None = None) -> Message:
-    """The message that forwards ``tickets``, numbered from ``first`` on."""
+    """Build the message that forwards the given requests, numbered from ``first``."""
     parts = [header(0)]
     for ticket in tickets:
         if ticket.group is not None:
@@ -99,18 +99,18 @@ def requests(first: int, tickets: Sequence[Ticket], term: int, batch: BatchId | 
 
 
 def wire_error(error: RaftKVError) -> WireError:
-    """The form in which an error is sent."""
+    """Convert an error to its wire form."""
     return error.code, error.message, error.definite
 
 
 def deliver(ticket: Ticket, answer: Answer) -> bool:
-    """Answer a ticket. Returns False, after failing it, if the answer has the wrong form for its request."""
+    """Complete a request. If the response has the wrong form for it, fail the request and return False."""
     if answer.error is not None:
         ticket.fail(ForwardedError(*answer.error))
     elif ticket.group is None and answer.raw is not None:
         ticket.answer_raw(answer.raw)
     elif not _fits(ticket, answer):
-        ticket.fail(UnknownOutcomeError("the leader's answer cannot be read; the command may be applied"))
+        ticket.fail(UnknownOutcomeError("the leader's response cannot be read; the command may be applied"))
         return False
     elif answer.parts is not None:
         ticket.answer([[Raw(part) for part in answer.parts]])

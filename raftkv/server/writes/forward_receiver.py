@@ -1,4 +1,4 @@
-"""The leader's side of forwarding: checks the requests of other nodes, proposes them, and sends the answers back."""
+"""The leader's side of forwarding: validates the requests of other nodes, proposes them, and sends the responses."""
 
 from __future__ import annotations
 
@@ -22,14 +22,15 @@ from raftkv.server.writes.proposer import Proposer
 from raftkv.versions import V4
 
 PROTOS: Final = frozenset({2, 3})
-"""RESP versions of senders."""
+"""The RESP versions that a sender may use."""
 REPLY_BYTES_MAX: Final = 256 * 1024 * 1024
-"""Most bytes of replies to one request (the default of ``client_output_buffer_limit``). Larger frames would delay what
-the members have to tell each other, and one above 640 MiB would cut the link."""
+"""The maximum size of the replies to one request (the default of ``client_output_buffer_limit``). Larger frames would
+delay Raft traffic, and one above 640 MiB would break the link.
+"""
 
 
 class ForwardReceiver:
-    """Serves forwarded requests on the node that their sender takes for the leader."""
+    """Serves forwarded requests on the node that their sender believes to be the leader."""
 
     def __init__(
         self,
@@ -49,7 +50,7 @@ class ForwardReceiver:
     def serve(self, peer: str, message: Message) -> None:
         """Propose the requests of a message. Raises ProtocolError, and proposes none, if one is malformed."""
         if message.term != self._core.term or self._core.halted:
-            # Meant for another term's leader: what its sender gave to that one's successor must not be overtaken.
+            # Meant for another term's leader. Running it now could reorder it with requests sent to a later leader.
             self._refuse(peer, message, NoLeaderError("the leader changed on the way; nothing was done"))
             return
         if message.batch is not None and self._machine.cluster_version < V4:
@@ -118,7 +119,7 @@ class ForwardReceiver:
         self.reply(peer, answer)
 
     def reply(self, peer: str, answer: Answer) -> None:
-        """Queue an answer; all of one turn of the loop leave together."""
+        """Queue a response. Responses from one event loop iteration are sent together."""
         if not self._answers:
             self._call_soon(self._flush)
         self._answers.setdefault(peer, []).append(answer)
@@ -211,19 +212,19 @@ class _RemoteBatch(Ticket):
                 answer_group(tickets, result)
 
     def fail(self, error: RaftKVError) -> None:
-        if error.definite:  # otherwise the origin learns the outcome from its log, or asks the next leader
+        if error.definite:  # otherwise the origin learns the outcome from its log, or retries with the next leader
             self._receiver.reject(self._peer, self._batch, error)
 
 
 def is_remote(ticket: Ticket) -> bool:
-    """Whether the ticket stands for a forwarded request, which only its sender may retry."""
+    """Return whether this is a forwarded request, which only its sender may retry."""
     return isinstance(ticket, _Remote | _RemoteGroup | _RemoteBatch)
 
 
 def _too_large() -> UnknownOutcomeError:
     return UnknownOutcomeError(
         f"the commands were applied, but their replies take more than the {REPLY_BYTES_MAX} bytes that one node sends "
-        "to another at once; ask for less, or ask the leader"
+        "to another at once; request less data, or connect to the leader"
     )
 
 

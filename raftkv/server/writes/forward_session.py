@@ -1,9 +1,9 @@
-"""This node's forwarding session: sends batches of writes to the leader, and resends them until they are answered.
+"""This node's forwarding session: sends batches of writes to the leader, and resends them until they complete.
 
 Resending is safe because the state machine applies each batch at most once and in order
 (:mod:`raftkv.machine.origins`). All pending batches are resent when the leader, its term or the link changes, and after
-a rejection. Replies come from the leader, or from this node's own apply of the batch, whichever is first. So they
-survive the leader that committed the batch.
+a rejection. Replies come from the leader, or from this node's own apply of the batch, whichever is first. They
+therefore survive the loss of the leader that committed the batch.
 
 A batch fails with an unknown outcome only at its deadline, or when this node has halted and lost the leader.
 """
@@ -24,7 +24,7 @@ from raftkv.server.clients import Accounting, Ticket, answer_group, by_group
 from raftkv.server.writes.forward_protocol import Answer, BatchId, Rejection, Send, deliver, requests
 
 PENDING_MAX: Final = 16_384
-"""Unanswered batches; further writes wait in the forwarder's queue."""
+"""Maximum pending batches. Further writes wait in the forwarder's queue."""
 _RETRIED: Final = frozenset({NoLeaderError.code, NodeStoppedError.code})
 """Codes of rejections that another attempt or another leader may overcome."""
 
@@ -39,7 +39,7 @@ class _Batch:
     started: float
     deadline: float
     open: int
-    """How many tickets are unanswered."""
+    """The number of requests that have not completed."""
     attempts: int = 0
     rejections: int = 0
     """If equal to ``attempts``, the batch has definitely not been applied."""
@@ -50,7 +50,9 @@ class _Batch:
 
 
 class _Placeholder(Ticket):
-    """Takes the place of a ticket that the leader has answered, when the rest of its batch is answered from the log."""
+    """Stands in for a request that the leader has already completed, when the rest of its batch completes
+    from the log.
+    """
 
     __slots__ = ("encoded", "group")
 
@@ -82,7 +84,7 @@ class ForwardSession:
         account: Accounting,
         on_finished: Callable[[], None],
     ) -> None:
-        """``origin`` identifies this run of the process. ``on_finished`` is called after each batch that was answered."""
+        """``origin`` identifies this incarnation. ``on_finished`` is called after each completed batch."""
         self.origin = origin
         self._origins = origins
         self._send = send
@@ -90,9 +92,9 @@ class ForwardSession:
         self._account = account
         self._on_finished = on_finished
         self.pending: dict[int, _Batch] = {}
-        """By sequence number, ascending."""
+        """The pending batches by sequence number, ascending."""
         self._open: dict[int, _Batch] = {}
-        """By the number of each unanswered request."""
+        """The batch of each incomplete request, by request number."""
         self._unsent: deque[_Batch] = deque()
         self._route = ("", 0)
         """The leader and term to which the pending batches were sent."""
@@ -110,7 +112,7 @@ class ForwardSession:
 
     # ------------------------------------------------------------ sending
     def add(self, first: int, tickets: list[Ticket], now: float, deadline: float) -> None:
-        """Send ``tickets``, numbered from ``first`` on, as one batch. Requires :meth:`route` and :attr:`has_room`."""
+        """Send the requests as one batch, numbered from ``first``. Requires :meth:`route` and :attr:`has_room`."""
         batch = _Batch(first, tickets, now, deadline, len(tickets))
         if not self._transmit(batch, next(reversed(self.pending), 0)):
             self._unsent.append(batch)
@@ -118,7 +120,7 @@ class ForwardSession:
         self._open.update(dict.fromkeys(range(first, first + len(tickets)), batch))
 
     def route(self, leader: str, term: int) -> None:
-        """Name the leader that can be reached now, and send it the pending batches that it may not have."""
+        """Set the currently reachable leader, and send it the pending batches that it may not have."""
         if self._route != (leader, term):
             self._route = (leader, term)
             self._unsent = deque(self.pending.values())
@@ -138,17 +140,17 @@ class ForwardSession:
         return sent
 
     def link_broke(self, peer: str) -> None:
-        """Requests to ``peer`` may have been lost."""
+        """Schedule a resend if ``peer`` is the leader, because requests to it may have been lost."""
         if peer == self._route[0]:
             self._resend_all()
 
     def _resend_all(self) -> None:
-        """At the next :meth:`route`, not at once: a node that rejects everything must not be asked in a tight loop."""
+        """Resend at the next :meth:`route`, not now, to avoid a tight loop with a node that rejects everything."""
         self._route = ("", 0)
 
     # ------------------------------------------------------------ outcomes
     def on_answer(self, answer: Answer) -> bool:
-        """Deliver the leader's answer, unless its request is answered already. Returns False if it is malformed."""
+        """Deliver the leader's response, unless its request has already completed. Return False if it is malformed."""
         batch = self._open.pop(answer.number, None)
         if batch is None:
             return True
@@ -169,7 +171,7 @@ class ForwardSession:
         if rejection.error[0] not in _RETRIED and batch.rejections == batch.attempts:
             self._fail(batch, ForwardedError(*rejection.error))
         elif rejection.attempt == batch.attempts:
-            self._resend_all()  # the later batches that are on their way will be skipped as out of order
+            self._resend_all()  # the later batches in flight will be skipped as out of order
 
     def unanswered(self, sequence: int) -> _Batch | None:
         return self.pending.get(sequence)
@@ -192,7 +194,7 @@ class ForwardSession:
         """Fail the batches whose deadline has passed.
 
         ``refusal`` says why this node expects no leader; batches that were definitely not applied fail with it at once.
-        A node is ``stranded`` if neither a leader nor its own log can answer any more.
+        A node is ``stranded`` if neither a leader nor its own log can provide the outcome any more.
         """
         for batch in list(self.pending.values()):
             is_late = batch.deadline <= now
@@ -211,7 +213,7 @@ class ForwardSession:
             ticket.fail(error)
 
     def _close(self, batch: _Batch) -> list[Ticket]:
-        """Forget a batch, and return its unanswered tickets."""
+        """Remove a batch and return its incomplete requests."""
         del self.pending[batch.sequence]
         numbered = enumerate(batch.tickets, batch.sequence)
         return [ticket for number, ticket in numbered if self._open.pop(number, None) is not None]

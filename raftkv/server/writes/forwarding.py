@@ -1,12 +1,12 @@
-"""Brings each write of this node to the leader: to its own proposer if it leads, otherwise over the network.
+"""Routes this node's writes to the leader: to the local proposer if this node leads, otherwise over the network.
 
 A write is held here while no leader can be reached. If that lasts until its deadline, it was definitely not applied.
 From cluster version 4 on, writes travel in this node's session (:mod:`raftkv.server.writes.forward_session`), which
-resends them after a failover. Without a session a write is sent once, and again only if the leader says that it did
-nothing; its outcome is unknown when the link breaks.
+resends them after a failover. Without a session a write is sent once, and resent only if the leader reports that it had
+no effect; its outcome is unknown when the link breaks.
 
-Commands of one connection take effect in the order in which they were sent, also when leadership moves to or from this
-node. Answers carry the request's number, so that they cannot be crossed (failure class RedisRaft #26).
+Commands of one connection take effect in the order in which they were sent, even when leadership moves to or from this
+node. Responses carry the request's number, so that they cannot be mismatched (failure class RedisRaft #26).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from raftkv.server.writes.proposer import ENTRY_COMMANDS_MAX, Proposer, too_larg
 from raftkv.versions import V4
 
 HELD_MAX: Final = 100_000
-"""Tickets waiting for a leader at one node; one more is refused as busy."""
+"""Maximum requests waiting for a leader at one node. Further requests fail as busy."""
 NUMBER_DIGITS: Final = 15
 """Hex digits of the boot id that make the session's id and the first request's number: 60 of 64 bits."""
 BATCH_BYTES: Final = 64 * 1024
@@ -58,7 +58,7 @@ class _Sent:
     started: float
     deadline: float
     until: float
-    """How long it may wait for a leader, should this one refuse it."""
+    """The deadline for finding another leader if this one rejects the request."""
 
 
 class Forwarder:
@@ -86,20 +86,20 @@ class Forwarder:
         self._account = account
         origin = int(raft.me.boot_id[:NUMBER_DIGITS], 16)
         self._number = origin + 1
-        """Of the next request. It starts at random, so that an answer meant for an earlier process matches nothing."""
+        """The number of the next request. It starts at random, so responses to an earlier incarnation match nothing."""
         self._outbox: list[Ticket] = []
         self._returned: list[Ticket] = []
-        """Tickets that this node's proposer gave back in this turn of the loop."""
+        """Requests that the local proposer has returned in this event loop iteration."""
         self._held: Held = deque()
         self._sent: dict[int, _Sent] = {}
         self._session = ForwardSession(origin, machine.origins, self._send, call_soon, account, self._batch_finished)
         self._receiver = ForwardReceiver(raft.replica.core, machine, proposer, self._send, call_soon)
         self.forwardable: Callable[[str, Held], Held] = lambda _leader, held: held
-        """Refuses what a leader of an older release must not get."""
+        """Rejects the requests that a leader of an older release must not receive."""
 
     # ------------------------------------------------------------ queueing
     def submit(self, ticket: Ticket) -> None:
-        """Bring a write to the leader, wherever it is."""
+        """Send a write to the leader, whichever node that is."""
         if not (self._outbox or self._returned):
             if self._raft.is_leader and not (self._held or self._session.pending):
                 self._proposer.add(ticket)
@@ -108,11 +108,11 @@ class Forwarder:
         self._outbox.append(ticket)
 
     def take_back(self, tickets: Sequence[Ticket]) -> None:
-        """Retry tickets that were definitely not applied, because this node does not lead (any more)."""
+        """Retry requests that were definitely not applied because this node is not the leader."""
         was_scheduled = bool(self._outbox or self._returned)
         for ticket in (*tickets, *self._proposer.take_back()):  # those still queued there must not overtake them
             if is_remote(ticket):
-                ticket.fail(NoLeaderError("this node does not lead; nothing was done"))  # its own node asks again
+                ticket.fail(NoLeaderError("this node does not lead; nothing was done"))  # its origin node retries
             else:
                 self._returned.append(ticket)
         if self._returned and not was_scheduled:
@@ -136,9 +136,10 @@ class Forwarder:
         self.retry()
 
     def _requeue(self, tickets: Sequence[Ticket], until: float) -> None:
-        """Hold refused tickets again, in the order of their connections.
+        """Queue rejected requests again, preserving the order of each connection.
 
-        A ticket fails instead if a later one of its connection is on its way or done: a retry would reverse their order.
+        A request fails instead if a later one from its connection is in flight or done, since a retry would reorder
+        them.
         """
         waiting = {*tickets, *self._outbox, *self._returned, *(held for held, _ in self._held)}
         kept: list[tuple[Ticket, float]] = []
@@ -151,18 +152,18 @@ class Forwarder:
             else:
                 error = NoLeaderError("the leader changed, and later commands of this connection came first")
                 failed.append((ticket, error))
-        # Refusals arrive in any order. On each connection, the earlier ticket is the one with more tickets after it.
+        # Rejections arrive in any order. On each connection, the earlier request is the one with more successors.
         self._held = deque(sorted((*kept, *self._held), key=lambda one: -sum(1 for _ in one[0].later())))
         for ticket, failure in failed:
             ticket.fail(failure)
 
     # ------------------------------------------------------------ sending
     def retry(self) -> None:
-        """Send what is held or must be resent, if there is a leader; called when one is found, and now and then."""
+        """Send held and pending writes if there is a leader. Called when a leader is found, and periodically."""
         if self._returned or not (self._held or self._session.pending):
             return
         refusal = self._raft.refusal()
-        if refusal is not None:  # this node expects no leader, so its clients had better ask another one
+        if refusal is not None:  # this node expects no leader, so its clients should try another node
             held, self._held = self._held, deque()
             for ticket, _ in held:
                 ticket.fail(refusal)
@@ -177,7 +178,7 @@ class Forwarder:
                 for ticket, _ in held:
                     self._proposer.add(ticket)
         elif self._raft.replica.pending:
-            # Entries from this node's time as leader are undecided. Their tickets may come back, and have to go first.
+            # Entries from this node's time as leader are undecided. Their requests may be returned, and must go first.
             behind = [one for one in self._held if not one[0].is_first]
             self._held = deque(one for one in self._held if one[0].is_first)
             self._forward(leader)
@@ -193,7 +194,7 @@ class Forwarder:
         return leader if leader and leader != raft.me.node_id and raft.links.both_ways(leader) else ""
 
     def _forward(self, leader: str) -> None:
-        """Send the held tickets in batches; what cannot leave now stays held."""
+        """Send the held requests in batches. Any that cannot be sent now stay held."""
         self._held = self.forwardable(leader, self._held)
         now = self._clock.monotonic()
         deadline = now + self.request_s + GRACE_S
@@ -215,7 +216,9 @@ class Forwarder:
             self._metrics.commands_forwarded += commands
 
     def _take(self, *, has_session: bool) -> tuple[list[tuple[Ticket, float]], int]:
-        """Remove the next batch from the queue, and count its commands. What a session cannot carry goes alone."""
+        """Take the next batch from the queue and count its commands. A request that a session cannot carry
+        goes alone.
+        """
         held = self._held
         batch: list[tuple[Ticket, float]] = []
         size = commands = 0
@@ -244,7 +247,7 @@ class Forwarder:
             self.retry()
 
     def on_link(self, peer: str, up: bool) -> None:
-        """A link came up, or broke in one direction or both: then requests and answers may have been lost."""
+        """Handle a link coming up, or breaking in either direction, which may have lost requests and responses."""
         if up:
             self.retry()
             return
@@ -268,7 +271,9 @@ class Forwarder:
         self.retry()
 
     def _expire_sent(self, now: float) -> None:
-        """A deposed leader that can be heard reports the outcome of its requests. A silent one is not waited for."""
+        """Fail overdue sessionless requests. A deposed leader is awaited for their outcome only while it is
+        reachable.
+        """
         leader = self._raft.leader_id
         gone = {one.peer for one in self._sent.values() if leader not in {"", one.peer}}
         silent = {peer for peer in gone if not self._raft.hears(peer)}
@@ -280,7 +285,7 @@ class Forwarder:
     def on_parcel(self, peer: str, data: bytes) -> None:
         """Handle a forwarding message from ``peer``.
 
-        Raises ProtocolError for what no node of this version sends; then none of its requests is proposed.
+        Raises ProtocolError if it is malformed, in which case none of its requests is proposed.
         """
         message = decode_message(data)
         for rejection in message.rejections:

@@ -1,11 +1,11 @@
-"""The time that this node gives as the leader: it goes on where the last leader's was.
+"""The leader's clock, which continues from the previous leader's time.
 
-Entries and reads get the leader's time, and the clocks of members differ. If each leader took its own, every change of
-the leader would let keys go early or late by the difference; and after a clock that was far ahead, time would stand
-still until the others had caught up, and nothing would expire.
+Entries and reads are timestamped by the leader, but the members' clocks differ. If each leader used its own wall clock,
+every leader change would expire keys early or late by the skew. After a leader whose clock was far ahead, time would
+stand still until the other clocks caught up, and nothing would expire.
 
-So a node that follows asks for the leader's time now and then, as long as there are keys that can expire. When it leads,
-it goes on from there by its monotonic clock, and lets the difference to its own date go away slowly.
+A follower therefore samples the leader's time periodically while any key has a TTL. When it becomes leader, it
+continues from that sample using its monotonic clock, and slews gradually towards its own wall clock.
 """
 
 from __future__ import annotations
@@ -19,37 +19,37 @@ from raftkv.errors import RaftKVError
 from raftkv.replicator import ReadReady
 
 SLEW: Final = 0.01
-"""Time runs so much faster or slower than the monotonic clock until it agrees with the date."""
+"""The fraction by which time runs faster or slower than the monotonic clock until it matches the wall clock."""
 JUMP_MS: Final = 10_000
-"""A date that is further ahead is taken over at once: the machine was asleep, or its clock had not been set."""
+"""If the wall clock is further ahead than this, time jumps to it: the machine was suspended, or its clock was unset."""
 ASK_S: Final = 1.0
 
 
 class LeaderTime:
-    """A :class:`raftkv.clock.Clock` for what the leader stamps and answers."""
+    """The :class:`raftkv.clock.Clock` that the leader uses to timestamp entries and reads."""
 
     def __init__(self, clock: Clock, newest_stamp_ms: Callable[[], int]) -> None:
-        """``newest_stamp_ms`` is the log's time, as far as it is applied here: no leader begins before it."""
+        """``newest_stamp_ms`` returns the last applied timestamp, a lower bound for this clock."""
         self._clock = clock
         self._newest_stamp_ms = newest_stamp_ms
         self._now_ms = float(clock.wall_ms())
         self._since = clock.monotonic()
-        """When it was ``_now_ms``."""
+        """The monotonic time that corresponds to ``_now_ms``."""
         self._heard_at = self._ask_at = self._since
         self._led_at = -math.inf
         self._doubt_ms = math.inf
-        """How far behind the leader's time that was, at most, when it was heard."""
+        """The most by which the last sample lagged the leader's time when it was received."""
 
     @property
     def is_known(self) -> bool:
-        """A leader's time was heard since this node started. If not, it would begin with its own date."""
+        """Whether a leader's time has been sampled since startup. If not, this node would start from its wall clock."""
         return self._doubt_ms < math.inf
 
     def monotonic(self) -> float:
         return self._clock.monotonic()
 
     def wall_ms(self) -> int:
-        """For the leader only. It never goes back."""
+        """Return the current time, which never decreases. Only the leader may call this."""
         since, self._since = self._since, self._clock.monotonic()
         self._led_at = self._since
         passed_ms = 1000 * (self._since - since)
@@ -61,22 +61,23 @@ class LeaderTime:
         return int(self._now_ms)
 
     def follow(self, read_barrier: Callable[[ReadReady], None]) -> None:
-        """Ask the leader for its time, if that is due. Call it often while another node leads."""
+        """Sample the leader's time if a sample is due. Call this frequently while another node leads."""
         asked = self._clock.monotonic()
         if asked < self._ask_at:
             return
         self._ask_at = asked + ASK_S
 
         def answered(leader_ms: int, error: RaftKVError | None) -> None:
-            if error is None and self._led_at < asked:  # else it may be this node's own time that comes back
+            if error is None and self._led_at < asked:  # otherwise the sample may be this node's own time
                 self._heard(leader_ms, asked)
 
         read_barrier(answered)
 
     def _heard(self, leader_ms: int, asked: float) -> None:
-        """It was the leader's time at some moment since ``asked``: an answer that took long says little.
+        """Adopt a sample unless its round trip makes it less precise than the previous one.
 
-        It is taken as if it were that of now, so that keys may go a little late by it, and never early.
+        The sample was taken at some point since ``requested_at``. It is treated as current, so keys may expire slightly
+        late but never early.
         """
         now = self._clock.monotonic()
         doubt_ms = 1000 * (now - asked)

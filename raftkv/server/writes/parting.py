@@ -1,8 +1,8 @@
-"""A member that is to leave tells the others first what only it knows.
+"""Drains a member's unreplicated eventual writes before the member is removed.
 
-A write to an eventual database is acknowledged by one node. Were that node removed in the next moment, and its disk with it,
-nobody would have the write. So the leader asks it before the removal is committed: it takes no more writes there, and
-answers when another member has all that it has. A member that does not answer is removed all the same.
+A write to an eventual database is acknowledged by a single node, and would be lost if that node were removed right
+afterwards. So before it commits a removal, the leader asks the member to drain. The member stops accepting eventual
+writes, and responds once another member has all of its operations. A member that does not respond is removed anyway.
 """
 
 from __future__ import annotations
@@ -15,30 +15,30 @@ from typing import Any, Final, Protocol
 from raftkv.clock import Clock
 
 PARTS_S: Final = 5.0
-"""After so long, a member that has parted asks a quorum whether it is still a member, and may take writes again."""
+"""After this long, a drained member asks a quorum whether it is still a member, and if so accepts writes again."""
 COUNTS_S: Final = 2.0
-"""That it has parted counts for so long."""
+"""How long the leader treats a completed drain as valid."""
 
 
 class Asking(Protocol):
-    """How members are asked (:class:`raftkv.server.writes.PeerCalls`)."""
+    """Sends calls to members (see :class:`raftkv.server.writes.PeerCalls`)."""
 
     def ask(self, peer: str, task: Any, index: int, done: Callable[[Any, Any], None]) -> None: ...
 
 
 class Partings:
-    """The leader's side."""
+    """The leader's side of draining: requests the drain and tracks its completion."""
 
     def __init__(self, calls: Asking, clock: Clock, concerns: Callable[[str], bool]) -> None:
-        """``concerns``: whether a member has eventual databases, and can be asked."""
+        """``needs_drain`` returns whether a member has eventual databases and supports the drain call."""
         self._calls = calls
         self._clock = clock
         self._concerns = concerns
         self._asked: dict[str, float | None] = {}
-        """When each answered; None: not yet."""
+        """When each member responded; None while its call is outstanding."""
 
     def is_over(self, member: str) -> bool:
-        """Whether it may be removed now. Ask again until it is so."""
+        """Return whether the member may be removed now, starting a drain if needed. Poll until it returns True."""
         if not self._concerns(member):
             return True
         answered = self._asked.get(member, -math.inf)

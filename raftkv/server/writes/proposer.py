@@ -1,7 +1,7 @@
-"""Turns the writes of all senders into log entries, on the leader.
+"""Batches the writes of all senders into log entries, on the leader.
 
-All tickets that arrive while an entry is on its way form the next one: one log record, one fsync, one message to
-each follower, one apply. That is where the throughput comes from (architecture tour, "A write's way").
+All requests that arrive while an entry is in flight form the next entry: one log record, one fsync, one message to each
+follower, one apply. This group commit is the source of the write throughput.
 """
 
 from __future__ import annotations
@@ -24,31 +24,36 @@ from raftkv.server.writes.screening import screen, unscreened
 from raftkv.versions import LATEST, V1
 
 ENTRIES_IN_FLIGHT: Final = 1
-"""Entries proposed and not applied; what comes meanwhile waits and forms the next. More gives smaller entries."""
+"""Maximum entries proposed but not applied. Later requests form the next entry; a higher value gives smaller
+entries.
+"""
 FULL_ENTRIES_IN_FLIGHT: Final = 16
-"""Full entries gain nothing by waiting: so many may be on their way, as long as their bytes are below the bound."""
+"""Full entries gain nothing by waiting, so this many may be in flight, within ``max_pending_bytes``."""
 ENTRY_COMMANDS_MAX: Final = 1024
-"""One entry takes about so many commands: while a follower applies it (1 to 2 ms), it acknowledges nothing else."""
+"""The approximate maximum of commands per entry. A follower acknowledges nothing while it applies one (1 to 2 ms)."""
 
 
 Preface: TypeAlias = tuple[list[Group], Callable[[], None]]
-"""Groups that come first in an entry, and what to call when its outcome is known. They never go to another leader."""
+"""Groups to put first in an entry, and a callback for when its outcome is known. They are never forwarded."""
 
 
 class Governor(Protocol):
-    """Has a say in each entry."""
+    """A hook that can prepend groups to each entry and limit how many entries are in flight."""
 
     def preface(self, entry_bytes: int) -> Preface | None:
-        """What has to come before so many bytes of commands."""
+        """Return the groups that must precede ``entry_bytes`` bytes of commands, if any."""
         ...
 
     def allows(self, in_flight_bytes: int) -> bool:
-        """Whether another entry may follow those that are on their way."""
+        """Return whether another entry may follow those in flight."""
         ...
 
 
 class Proposer:
-    """``call_soon`` runs a function after all input of this turn of the loop was read."""
+    """Queues write requests and proposes them in batches.
+
+    ``call_soon`` runs a function after all input of this event loop iteration has been read.
+    """
 
     def __init__(
         self,
@@ -63,7 +68,7 @@ class Proposer:
         refused: Callable[[list[Ticket]], None],
         account: Accounting,
     ) -> None:
-        """``refused`` gets tickets that certainly were not proposed because this node does not lead."""
+        """``refused`` receives the requests that were definitely not proposed because this node is not the leader."""
         self._replicator = replicator
         self._machine = machine
         self._clock = clock
@@ -82,7 +87,7 @@ class Proposer:
         """Without it, entries carry the latest version and no request is refused."""
 
     def add(self, ticket: Ticket) -> None:
-        """Queue a ticket. It fails, definitely not done, when it is too large or too much is waiting already."""
+        """Queue a request. It fails with a definite error if it is too large or the queue is full."""
         if ticket.raw is None:
             ticket.raw = encode_commands(ticket.commands)
         size = len(ticket.raw)
@@ -145,7 +150,7 @@ class Proposer:
         return self._waiting_commands >= ENTRY_COMMANDS_MAX or self._waiting_bytes >= self._entry_bytes_max
 
     def _take(self) -> list[Ticket]:
-        """As many tickets as one entry may hold, at least one."""
+        """Take as many requests as fit into one entry, and at least one."""
         waiting = self._waiting
         taken: list[Ticket] = []
         commands = size = 0
@@ -158,7 +163,7 @@ class Proposer:
             size += raw_size
             commands += ticket.count
             if ticket.group is not None and ticket.group.kind == ALARM:
-                break  # a script behind it in this entry would heed it only on nodes whose changes are observed
+                break  # a later script in this entry would see the alarm only on nodes that have a change observer
         self._waiting_bytes -= size
         self._waiting_commands -= commands
         return taken
@@ -187,7 +192,7 @@ class Proposer:
     def applied(
         self, owners: list[list[Ticket]], entry: bytes, started: float, results: Any, error: RaftKVError | None
     ) -> None:
-        """The outcome of ``entry`` arrived: answer everybody in order, then go on with what waited."""
+        """Handle the outcome of ``entry``: complete its requests in order, then propose the waiting ones."""
         self._machine.forget(entry)
         self._in_flight -= 1
         self._in_flight_bytes -= len(entry)
@@ -210,7 +215,7 @@ class Proposer:
             self._call_soon(self._flush)
 
     def take_back(self) -> list[Ticket]:
-        """All tickets that were not proposed yet: this node does not lead any more."""
+        """Remove and return all requests not yet proposed, because this node is no longer the leader."""
         waiting = list(self._waiting)
         self._waiting.clear()
         self._waiting_bytes = self._waiting_commands = 0
@@ -218,7 +223,7 @@ class Proposer:
 
 
 class _Own(GroupTicket):
-    """A group of a preface."""
+    """A request for one group of a preface."""
 
     __slots__ = ()
 
@@ -242,15 +247,15 @@ class _Answer:
 
 
 def too_large(size: int) -> RaftKVError:
-    """The refusal of commands that no member could send to another."""
+    """Return the error for commands too large to replicate in one entry."""
     return RaftKVError(f"commands of {size} bytes, {ENTRY_BYTES_MAX} are the most for one log entry; send less at once")
 
 
 def tick_group() -> Group:
-    """An entry that only lets time pass."""
+    """Return a group that only advances the log's time."""
     return Group(TICK, 0, 0, b"")
 
 
 def digest_group(index: int, digest: int) -> Group:
-    """The leader's audit of the state after ``index``."""
+    """Return a group with the leader's digest of the state after ``index``, for followers to verify."""
     return Group(DIGEST, 0, 0, b"", numbers=(index, digest))

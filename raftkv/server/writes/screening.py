@@ -20,7 +20,10 @@ from raftkv.versions import LATEST
 
 
 def screen(ticket: Ticket, version: int, refusal: Callable[[Need], RaftKVError]) -> Ticket | None:
-    """The part of ``ticket`` that cluster version ``version`` allows. None if nothing is left: it is answered then."""
+    """Return the part of ``request`` that cluster version ``version`` allows.
+
+    If nothing is allowed, complete the request with errors and return None.
+    """
     if version == LATEST:
         return ticket
     if ticket.group is not None:
@@ -42,7 +45,7 @@ def screen(ticket: Ticket, version: int, refusal: Callable[[Need], RaftKVError])
 
 
 def unscreened(ticket: Ticket) -> Ticket:
-    """The ticket as it was before :func:`screen`, to be tried with another leader."""
+    """Return the request as it was before :func:`screen`, to retry it with another leader."""
     return ticket.whole if isinstance(ticket, _Remainder) else ticket
 
 
@@ -60,7 +63,7 @@ def _refuse_group(ticket: Ticket, group: Group, error: RaftKVError) -> None:
     if group.kind == WAITING and commands_in(group)[0][0] != ASK:
         ticket.answer([0])  # no client can be blocked yet, and the cleanup after one is retried until it succeeds
     elif group.kind == MODES:
-        ticket.fail(BusyError(error.message))  # the node asks again, and succeeds after the upgrade
+        ticket.fail(BusyError(error.message))  # the node retries, and succeeds after the upgrade
     else:
         ticket.fail(error)
 

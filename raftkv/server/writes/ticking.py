@@ -1,4 +1,4 @@
-"""Entries that only let time pass: a key is gone when one was applied whose stamp is past its deadline."""
+"""Tick entries, which only advance time. A key expires when an entry with a timestamp past its deadline is applied."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftkv.server.writes.proposer import tick_group
 
 
 class Ticker:
-    """``submit`` brings a write to the leader, wherever it is."""
+    """Proposes tick entries. ``submit`` sends a write to the leader, from any node."""
 
     def __init__(
         self, raft: RaftNode, machine: StateMachine, time: LeaderTime, submit: Callable[[Ticket], None]
@@ -26,11 +26,11 @@ class Ticker:
         self._ticking = False
 
     def tick(self, done: Applied) -> None:
-        """Let the log pass this moment; ``done`` gets the entry's index."""
+        """Advance the log's time to now. ``done`` receives the entry's index."""
         self._submit(GroupTicket(tick_group(), [], 2, done))
 
     def step(self) -> None:
-        """Now and then: the leader removes keys that are due, the others learn its time while there are any."""
+        """On the leader, expire the keys that are due; on a follower, sample the leader's time. Called periodically."""
         due = self._machine.next_expiry_ms
         if not self._raft.is_leader:
             if due is not None or not self._time.is_known:
