@@ -1,7 +1,7 @@
-# ruff: noqa: INP001, T201 -- a program of the image, in no package: it prints
-"""Asks the node of this container: ``probe.py /health``, or /ready. Exit code 0 when the answer is yes.
+# ruff: noqa: INP001, T201 -- a standalone script in the image, which prints its result
+"""Health check for this container's node: ``probe.py /health`` or ``probe.py /ready``.
 
-It prints what the node said.
+Prints the response body, and exits with 0 if the status is 200.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import sys
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
 TIMEOUT_S = 4.0
-"""Below the time that Docker gives a health check, so that the reason is seen."""
+"""Shorter than Docker's health check timeout, so that the reason for a failure is still printed."""
 
 
 def connect(host: str, port: int) -> HTTPConnection:
-    """With TLS if the node speaks it. Its certificate is for names outside of the container, and is not verified."""
+    """Connect with TLS if the node uses it. The certificate is not verified, because it names external hosts."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     connection = HTTPSConnection(host, port, timeout=TIMEOUT_S, context=context)
@@ -28,9 +28,9 @@ def connect(host: str, port: int) -> HTTPConnection:
 
 
 def main(path: str) -> int:
-    """The exit code."""
+    """Request ``path`` and return the exit code."""
     host, _, port = os.environ["RAFTKV_HTTP_LISTEN"].rpartition(":")
-    host = {"0.0.0.0": "127.0.0.1", "[::]": "::1"}.get(host, host.strip("[]"))  # noqa: S104 -- nothing listens here
+    host = {"0.0.0.0": "127.0.0.1", "[::]": "::1"}.get(host, host.strip("[]"))  # noqa: S104 -- only a lookup key; nothing is bound
     try:
         connection = connect(host, int(port))
         connection.request("GET", path)

@@ -1,11 +1,11 @@
 #!/bin/sh
-# Puts the password of the clients and the secret of the nodes where all nodes read them. What is given takes the place
-# of what is there; what is not given stays, or is made up.
+# Writes the client password and the peer secret to the volume that all nodes read. A value from the environment
+# replaces the stored one. Without one, the stored value is kept, or a random one is generated.
 set -eu
 umask 077
 cd /etc/raftkv
 
-keep() { # file, given
+keep() { # file, value
   if [ -n "$2" ]; then
     printf '%s' "$2" >"$1.new"
   elif [ -s "$1" ]; then
@@ -13,7 +13,7 @@ keep() { # file, given
   else
     head -c 24 /dev/urandom | od -An -v -tx1 | tr -d ' \n' >"$1.new"
   fi
-  mv "$1.new" "$1" # at once: nodes may be reading
+  mv "$1.new" "$1" # atomic, because nodes may be reading
 }
 
 keep password "${RAFTKV_REQUIREPASS:-}"

@@ -1,6 +1,6 @@
-"""TLS for nodes and for clients. The protocol itself is OpenSSL's, through :mod:`ssl`.
+"""TLS for nodes and clients, built on OpenSSL through :mod:`ssl`.
 
-* ``files``: PEM files into a context; ``mistakes``: OpenSSL's errors in words that name a remedy;
-* ``transport``: one connection; ``port``: all that arrive at one address;
-* ``names``: whom a certificate stands for; ``authority``: certificates to try it with.
+* ``files`` loads PEM files into a context, and ``errors`` explains OpenSSL errors and how to fix them.
+* ``transport`` implements one connection, and ``port`` accepts the connections of one listener.
+* ``names`` extracts identities from certificates, and ``authority`` issues certificates for development.
 """

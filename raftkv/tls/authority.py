@@ -1,4 +1,4 @@
-"""A small certificate authority, to try TLS on one machine."""
+"""A minimal certificate authority for trying out TLS on one machine."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from raftkv.errors import ConfigError
 
 VALID_DAYS: Final = (-1, 3650)
-"""From and until, counted from now."""
+"""The start and end of a certificate's validity, in days from now."""
 THIS_MACHINE: Final = ("localhost", "127.0.0.1", "::1")
 CLIENT: Final = (ExtendedKeyUsageOID.CLIENT_AUTH,)
 NODE: Final = (ExtendedKeyUsageOID.SERVER_AUTH, *CLIENT)
 
 
 class Authority:
-    """Lives in a directory, as ``ca.crt`` and ``ca.key``."""
+    """A certificate authority stored in a directory as ``ca.crt`` and ``ca.key``."""
 
     def __init__(self, directory: Path) -> None:
-        """The one that is there, or a new one. Raises OSError, and ValueError for damaged files."""
+        """Load the CA in ``directory``, or create one. Raises OSError, or ValueError for damaged files."""
         self.directory = directory
         self.file = directory / "ca.crt"
         if not self.file.exists():
@@ -56,7 +56,7 @@ class Authority:
         usages: Sequence[x509.ObjectIdentifier] = NODE,
         days: tuple[float, float] = VALID_DAYS,
     ) -> tuple[Path, Path]:
-        """Write ``name.crt``, whose CN is ``name``, and ``name.key``."""
+        """Issue a certificate with the common name ``name``, and write it to ``name.crt`` and ``name.key``."""
         draft = x509.CertificateBuilder().subject_name(_name(name))
         draft = draft.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         if hosts:
@@ -86,7 +86,9 @@ class Authority:
 
 
 def for_this_machine(directory: Path, peer_domain: str) -> dict[str, str]:
-    """The settings for all nodes of a cluster on loopback; ``client.crt`` is made, too. Raises ConfigError."""
+    """Issue certificates for a loopback cluster and its client, and return the nodes' TLS settings. Raises
+    ConfigError.
+    """
     try:
         authority = Authority(directory)
         authority.issue("client", usages=CLIENT)

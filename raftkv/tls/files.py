@@ -1,4 +1,4 @@
-"""Certificates and keys, from PEM files as people save them into a context. All errors are ConfigError."""
+"""Loads PEM certificates and keys into an SSL context, tolerating common formatting damage. Errors are ConfigError."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from raftkv.errors import ConfigError
 from raftkv.saved_text import encoding_of
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""All public authorities together take a twentieth of it."""
+"""The size limit of a PEM file, about twenty times the size of a bundle of all public CAs."""
 _BLOCK: Final = re.compile(r"-----BEGIN ([^-\n]+)-----((?:[^-]|-(?!----))*+)-----END \1-----")
 _BEGIN: Final = re.compile(r"^-----BEGIN", re.MULTILINE)
 _HEADER: Final = re.compile(r"^[A-Za-z-]+:.*\n", re.MULTILINE)
-"""Such as DEK-Info, in a key with traditional encryption."""
+"""Matches PEM headers, such as DEK-Info in a traditionally encrypted key."""
 _TRUSTED: Final = "TRUSTED CERTIFICATE"
-"""A certificate, followed by the purposes for which OpenSSL is to trust or reject it."""
+"""The label of a certificate that is followed by OpenSSL trust settings (purposes to trust or reject)."""
 _CERTIFICATES: Final = frozenset({"CERTIFICATE", "X509 CERTIFICATE", _TRUSTED})
 
 
@@ -35,14 +35,14 @@ class _Block:
     headers: str = ""
 
     def text(self) -> str:
-        """In the strict form, which every reader accepts."""
+        """Return the block in strict PEM form, which every parser accepts."""
         encoded = base64.b64encode(self.content).decode()
         lines = "".join(f"{encoded[at : at + 64]}\n" for at in range(0, len(encoded), 64))
         headers = f"{self.headers}\n" if self.headers else ""
         return f"-----BEGIN {self.label}-----\n{headers}{lines}-----END {self.label}-----\n"
 
     def without_trust_settings(self) -> _Block:
-        """The certificate alone: the first DER value of the content."""
+        """Return only the certificate, which is the first DER value of the content."""
         first = int.from_bytes(self.content[1:2])
         length_bytes = first & 0x7F if first & 0x80 else 0
         length = int.from_bytes(self.content[2 : 2 + length_bytes]) if length_bytes else first
@@ -51,10 +51,10 @@ class _Block:
 
 @dataclass(frozen=True, slots=True)
 class Pem:
-    """What a file held at one moment."""
+    """The contents of a PEM file at the time it was read."""
 
     origin: str
-    """The option and its path, for messages."""
+    """The option name and path, for error messages."""
     data: bytes = field(repr=False)
 
     @classmethod
@@ -70,16 +70,18 @@ class Pem:
         return cls(origin, data)
 
     def certificates(self) -> str:
-        """Its certificates as plain CERTIFICATE blocks. To verify others, use :func:`trust`, which keeps more."""
+        """Return the certificates as plain CERTIFICATE blocks. For CAs use :func:`trust`, which keeps trust
+        settings.
+        """
         blocks = self._blocks("certificate", _CERTIFICATES.__contains__)
         return "".join(block.without_trust_settings().text() for block in blocks)
 
     def private_key(self) -> str:
-        """Its key, in whichever format it is."""
+        """Return the private key block, in any key format."""
         return "".join(block.text() for block in self._blocks("private key", lambda one: one.endswith("PRIVATE KEY")))
 
     def _blocks(self, what: str, is_wanted: Callable[[str], bool]) -> list[_Block]:
-        """The blocks with a wanted label, without what editors and tools have put around and into them."""
+        """Return the blocks with a wanted label, stripped of anything that editors and tools added."""
         decoded = self.data.decode(encoding_of(self.data), "replace")
         # Concatenated files have byte order marks in the middle; environment variables and JSON escape line ends.
         decoded = decoded.replace("\ufeff", "").replace("\\r", "\r").replace("\\n", "\n")
@@ -103,7 +105,7 @@ def _decode(label: str, body: str) -> _Block:
 
 
 def trust(context: ssl.SSLContext, *authorities: Pem) -> None:
-    """Accept what these have signed, for the purposes that their trust settings allow."""
+    """Add CA certificates to the context, honouring their trust settings."""
     blocks = [(pem, block) for pem in authorities for block in pem._blocks("certificate", _CERTIFICATES.__contains__)]
     # OpenSSL keeps the first of two equal certificates, and reads trust settings from files only, not from cadata.
     blocks.sort(key=lambda one: one[1].label != _TRUSTED)
@@ -116,9 +118,9 @@ def trust(context: ssl.SSLContext, *authorities: Pem) -> None:
 
 
 def present(context: ssl.SSLContext, chain: Pem, key: Pem, password: str | None = None) -> None:
-    """Show this certificate to the other side."""
+    """Load the certificate chain and key that the context presents to the other side."""
 
-    def asked() -> str:  # else OpenSSL would ask the terminal
+    def asked() -> str:  # without a callback, OpenSSL would prompt on the terminal
         if password is None:
             raise ConfigError(f"{key.origin} is encrypted; decrypt it: openssl pkey -in FILE -out PLAIN")
         return password
@@ -135,7 +137,10 @@ def present(context: ssl.SSLContext, chain: Pem, key: Pem, password: str | None 
 
 @contextmanager
 def _nameless(text: str) -> Iterator[str]:
-    """A path to ``text``: :mod:`ssl` loads keys from nothing else, and the file itself may have changed by now."""
+    """Yield the path of an anonymous file that holds ``text``.
+
+    :mod:`ssl` loads keys only from files, and the original file may have changed since it was read.
+    """
     with os.fdopen(os.memfd_create("pem"), "wb") if hasattr(os, "memfd_create") else tempfile.TemporaryFile() as file:
         file.write(text.encode())
         file.flush()

@@ -1,4 +1,4 @@
-"""Why TLS failed, said of the other side, with what to do about it."""
+"""Translates OpenSSL errors into messages that describe what the remote side did and how to fix it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import ssl
 from typing import Final
 
 PLAIN_CODE: Final = "NOTLS"
-"""Of the error that a client gets in plain text when it comes to a TLS port without."""
+"""The code of the plaintext error sent to a client that connects to a TLS port without TLS."""
 
 _NOT_TLS: Final = frozenset({"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"})
 _UNTRUSTED: Final = (
@@ -20,7 +20,7 @@ _REMEDIES: Final = {
     28: "the trust settings of its authority (a TRUSTED CERTIFICATE in the CA file) do not allow this purpose",
     **dict.fromkeys((62, 64), "connect by a name that it has, or issue one with this name"),
 }
-"""By OpenSSL's X509_V_ERR numbers."""
+"""The suggested fix for each of OpenSSL's X509_V_ERR codes."""
 _REASONS: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it showed no certificate, and needs one here",
     "ALERT_CERTIFICATE_REQUIRED": "it requires a client certificate (--cert and --key; ssl_certfile and ssl_keyfile)",
@@ -30,22 +30,22 @@ _REASONS: Final = {
     "ALERT_UNSUPPORTED_CERTIFICATE": "it refuses our certificate, which was issued for another usage",
     "UNSUPPORTED_PROTOCOL": "it speaks neither TLS 1.2 nor 1.3",
 }
-"""By the end of OpenSSL's names, whose beginnings differ between its versions."""
+"""Messages keyed by the suffix of OpenSSL's reason name, because the prefix differs between OpenSSL versions."""
 
 
 def is_plain(error: BaseException) -> bool:
-    """Whether the other side answered with something else than TLS."""
+    """Return whether the remote side responded with something other than TLS."""
     return isinstance(error, ssl.SSLError) and getattr(error, "reason", None) in _NOT_TLS
 
 
 def is_mistake(error: BaseException) -> bool:
-    """Whether TLS refused something, as opposed to a connection that merely ended."""
+    """Return whether the error is a TLS failure rather than an ordinary disconnect."""
     ended = ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError
     return isinstance(error, ssl.SSLError) and not isinstance(error, ended)
 
 
 def explain(error: BaseException) -> str:
-    """A sentence in which "it" is the other side."""
+    """Describe a TLS error in a sentence whose subject, "it", is the remote side."""
     if isinstance(error, ssl.SSLCertVerificationError):
         remedy = _REMEDIES.get(error.verify_code, "issue another one")
         return f"its certificate is refused ({error.verify_message.rstrip('.')}); {remedy}"

@@ -1,7 +1,7 @@
-"""Connections that arrive where TLS is spoken, until they are somebody else's or refused.
+"""Handles new connections on a TLS port until they are handed to the application protocol or rejected.
 
-The first byte tells TLS from all that is spoken without. So one port can take both while a cluster changes over, and
-whoever comes without where it is required gets an answer in their own protocol.
+The first byte distinguishes TLS from every plaintext protocol in use. One port can therefore accept both during a
+rolling switch, and where TLS is required a plaintext client gets an error in its own protocol.
 """
 
 from __future__ import annotations
@@ -16,31 +16,34 @@ from raftkv.tls.transport import TlsTransport
 
 HANDSHAKE_BYTE: Final = 0x16
 HANDSHAKE_S: Final = 10.0
-"""From connecting to the end of the handshake, however it trickles."""
+"""The deadline from connect to the end of the handshake, however slowly the bytes arrive."""
 
 
 class TlsPort:
-    """Of one listening address."""
+    """Accepts the TLS (and optionally plaintext) connections of one listening address."""
 
     def __init__(
         self, context: Callable[[], ssl.SSLContext], refused: Callable[[str, str], None], *, required: bool
     ) -> None:
-        """``context`` is asked for each connection; ``refused`` is told the host, and why."""
+        """``context`` is called for each connection. ``refused`` is called with the host and reason of each
+        rejection.
+        """
         self.context = context
         self.refused = refused
         self.required = required
         self.arrivals: dict[_Arrival, None] = {}
-        """The oldest first."""
+        """The connections that have not finished their handshake, oldest first."""
 
     def accept(self, make: Callable[[], asyncio.Protocol], refusal: bytes, room: int) -> asyncio.Protocol:
-        """The protocol of a new connection, which ``make`` replaces when it is let in.
+        """Return the protocol for a new connection. Once the connection is admitted, ``make`` creates its replacement.
 
-        ``refusal`` answers plain text. Each arrival holds a descriptor, so above ``room`` of them the oldest is closed.
+        ``refusal`` is the reply to a plaintext client. Each pending connection holds a file descriptor, so when there
+        are more than ``capacity`` the oldest is closed.
         """
         return _Arrival(self, make, refusal, room)
 
     def close(self) -> None:
-        """End those that are not let in yet."""
+        """Abort the connections that are still in their handshake."""
         for one in list(self.arrivals):
             one.transport.abort()
 
@@ -96,7 +99,9 @@ class _Arrival(asyncio.Protocol):
         self._refuse(explain(error))
 
     def _refuse(self, why: str) -> None:
-        """It is left to close first: closing on what it still sends would reset the connection, and lose the answer."""
+        """Reject the connection, but let the client close first. Closing with unread input would send RST and lose the
+        reply.
+        """
         if not self._refused:
             self._refused = True
             self._port.refused(self._host, why)
@@ -114,4 +119,4 @@ class _Arrival(asyncio.Protocol):
         if self._spoke or self._port.required:
             self._end(f"it did not finish the handshake within {HANDSHAKE_S:g} s")
         elif not self.transport.is_closing():
-            self._let_in_plain(b"")  # a pool connects long before it has something to say
+            self._let_in_plain(b"")  # a pool may connect long before it sends anything

@@ -1,12 +1,12 @@
-"""One TLS connection of a node: a protocol to the socket's transport, and a transport to the protocol above.
+"""A TLS layer for one connection. It is a protocol to the socket's transport, and a transport to the protocol above.
 
-The event loop has such a layer, but keeps the cipher to itself. A node needs it: the sockets of all clients are read
-together, past their transports (:meth:`TlsTransport.decrypt`), and members are answered from other threads
-(:meth:`TlsTransport.encrypt`). Also, a client that has closed its half still gets its replies here, and one that is
-refused is told why.
+asyncio's own TLS layer does not expose encryption and decryption, which a node needs: client sockets are read in
+batches, bypassing their transports (:meth:`TlsTransport.decrypt`), and replies to peers are sent from other threads
+(:meth:`TlsTransport.encrypt`). This layer also delivers replies to a half-closed client, and sends a rejected client
+the reason.
 
-Nothing is buffered but an incomplete record, so flow control and limits are those of the socket's transport. An end
-without close_notify counts as an end: all protocols above know the length of their messages.
+Only an incomplete record is buffered, so flow control and limits are those of the socket's transport. EOF without
+close_notify is treated as a normal close, because every protocol above knows the length of its messages.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 RECORD_BYTES: Final = 16 * 1024
-"""Most plain text in one record."""
+"""The maximum plaintext size of a TLS record."""
 PIECE_BYTES: Final = 2 * RECORD_BYTES
-"""Given to OpenSSL at once: its buffers keep the largest size that they ever had."""
+"""The most data passed to OpenSSL at once, because its buffers never shrink."""
 
 
 class TlsTransport(asyncio.Transport):
-    """The protocol above is made when the handshake is over."""
+    """A TLS connection over a socket transport. The application protocol is created when the handshake completes."""
 
     raw: asyncio.Transport
     """The socket's transport."""
@@ -35,7 +35,7 @@ class TlsTransport(asyncio.Transport):
         make: Callable[[], asyncio.Protocol],
         failed: Callable[[Exception], None],
     ) -> None:
-        """Either ``make`` is called or ``failed``, whose owner then has to close :attr:`raw`."""
+        """Exactly one of ``make`` and ``failed`` is called. After ``failed``, the caller must close :attr:`raw`."""
         super().__init__()
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         accepts = context.protocol == ssl.PROTOCOL_TLS_SERVER
@@ -45,13 +45,15 @@ class TlsTransport(asyncio.Transport):
         self._protocol: asyncio.Protocol | None = None
         self._certificate: object = None
         self._damage: ssl.SSLError | None = None
-        """Or an alert: in TLS 1.3 a dialler hears only after its handshake that it is refused."""
+        """The error or alert that ended the connection. In TLS 1.3 a client learns of a rejection only after its
+        handshake.
+        """
         self._ended = False
-        """The other side sends nothing more that counts."""
+        """Whether input has ended, so that any further data is ignored."""
 
-    # ------------------------------------------------------------ the cipher
+    # ------------------------------------------------------------ encryption
     def decrypt(self, data: bytes) -> bytes:
-        """The plain text of the records that ``data`` completes. Damage ends the connection."""
+        """Return the plaintext of the records that ``data`` completes. A corrupt record aborts the connection."""
         if len(data) > PIECE_BYTES:
             return _in_pieces(self.decrypt, data)
         plain, incoming = b"", self._incoming
@@ -64,19 +66,19 @@ class TlsTransport(asyncio.Transport):
                 if not incoming.pending:
                     return plain
         except ssl.SSLWantReadError:
-            if self._outgoing.pending > RECORD_BYTES:  # what TLS answers by itself leaves with the next reply only
+            if self._outgoing.pending > RECORD_BYTES:  # TLS's own responses are sent only with the next reply, so bound them
                 self.abort()
             return plain
         except ssl.SSLError as error:
             self._damage = error.with_traceback(None)
             self.abort()
             return b""
-        self._ended = True  # by close_notify, which the protocol hears of after the data before it
+        self._ended = True  # close_notify; the protocol gets EOF after the preceding data
         asyncio.get_running_loop().call_soon(self._tell_end)
         return plain
 
     def encrypt(self, data: bytes) -> bytes:
-        """Records, which are numbered: all of them must be sent, and in this order."""
+        """Encrypt ``data`` into records. Records are numbered, so the caller must send all of them, in order."""
         if len(data) > PIECE_BYTES:
             return _in_pieces(self.encrypt, data)
         try:
@@ -87,13 +89,13 @@ class TlsTransport(asyncio.Transport):
         return self._outgoing.read()
 
     def write_records(self, records: bytes) -> None:
-        """Send what is encrypted already."""
+        """Send records that are already encrypted."""
         if records and not self.raw.is_closing():
             self.raw.write(records)
 
     # ------------------------------------------------------------ as a protocol
     def take_over(self, raw: asyncio.Transport, arrived: bytes = b"") -> None:
-        """Begin the handshake on a connection from which so much was read already."""
+        """Start the handshake on a connection. ``arrived`` holds the bytes that were already read from it."""
         self.raw = raw
         raw.set_protocol(cast("asyncio.Protocol", self))
         self._shake(arrived)
@@ -102,7 +104,7 @@ class TlsTransport(asyncio.Transport):
         self._incoming.write(data)
         try:
             self._ssl.do_handshake()
-            self._certificate = self._ssl.getpeercert()  # after damage it could not be asked for
+            self._certificate = self._ssl.getpeercert()  # read it now, because it is unavailable after an error
         except ssl.SSLWantReadError:
             self._flush()
         except (ssl.SSLError, ValueError) as error:
@@ -143,7 +145,7 @@ class TlsTransport(asyncio.Transport):
             self.close()
 
     def connection_lost(self, error: Exception | None) -> None:
-        protocol, self._protocol = self._protocol, None  # no cycle is left: a node seldom collects them
+        protocol, self._protocol = self._protocol, None  # break the reference cycle, because a node rarely runs the GC
         if protocol is None:
             self._fail(ConnectionResetError("it closed the connection during the TLS handshake"))
         else:
@@ -163,7 +165,7 @@ class TlsTransport(asyncio.Transport):
         self.write_records(self.encrypt(bytes(data)))
 
     def close(self) -> None:
-        """Say close_notify after all that was written; the other side's is not waited for."""
+        """Send close_notify after the pending data and close, without waiting for the remote side's close_notify."""
         self._ended = True
         if not self.raw.is_closing():
             with suppress(ssl.SSLError):
@@ -208,7 +210,9 @@ def _in_pieces(work: Callable[[bytes], bytes], data: bytes) -> bytes:
 async def open_connection(
     host: str, port: int, context: ssl.SSLContext
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """As asyncio's, over a :class:`TlsTransport`. Checking names, and a time limit, are up to the caller."""
+    """Like ``asyncio.open_connection``, but over a :class:`TlsTransport`. The caller checks names and sets
+    the timeout.
+    """
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)

@@ -1,17 +1,16 @@
-"""HTTP for machines that watch the node: health, readiness, metrics. It serves no data and no secret.
+"""The monitoring endpoints: liveness, readiness and metrics. They expose no data and no secrets.
 
-``/health`` asks whether the process should be left alone: 200 while it works, 503 once its replica halted.
+``/health`` is the liveness probe. It returns 200 while the process works, and 503 once its replica has halted.
 
-``/ready`` asks whether clients should be sent here: this node is a voter, a leader is known, and it has caught up. That
-cannot be read from the node's own indexes, because a follower that was away knows no higher commit index than its own;
-so every probe runs a read barrier (ReadIndex, Raft thesis 6.4), which succeeds once this node has applied everything
-that was committed when it was asked. A plain probe waits shortly; ``?sync`` waits until it succeeds or time is up.
+``/ready`` is the readiness probe: the node is a voter, knows a leader and has caught up. The node's own indexes cannot
+show that, because a follower that was disconnected does not know the latest commit index. Each probe therefore runs a
+read barrier (ReadIndex, Raft thesis 6.4), which succeeds once the node has applied everything committed before the
+request. A plain probe waits briefly; ``?sync`` retries until it succeeds or times out.
 
-``/ready/eventual`` asks the same for clients of eventual databases, which need no leader.
+``/ready/eventual`` is the readiness probe for clients of eventual databases, which need no leader.
 
-It listens before the node recovers its data: until the node is there, ``/health`` says that it is
-starting and ``/ready`` (503) how far that is. The replay of the log, which the node does while it is
-a member already, shows there too.
+The port opens before recovery starts. Until the node is up, ``/health`` reports "starting" and ``/ready`` returns 503
+with the recovery progress. That includes log replay, which runs after the node has rejoined the cluster.
 """
 
 from __future__ import annotations
@@ -32,20 +31,20 @@ from raftkv.server.http.exposition import make_registry
 from raftkv.server.telemetry import Progress, internal_errors
 
 PROBE_WAIT_S: Final = 0.5
-"""How long a plain ``/ready`` waits for its barrier: some heartbeats."""
+"""How long a plain ``/ready`` waits for its read barrier: a few heartbeats."""
 SYNC_RETRY_S: Final = 0.05
-"""Pause of ``/ready?sync`` after a barrier that failed (no leader yet)."""
+"""The delay before ``/ready?sync`` retries a failed barrier, for example while there is no leader."""
 SYNC_TIMEOUT_MS_MAX: Final = 60_000
 BARRIERS_MAX: Final = 64
-"""Barriers of probes that replication has not answered; further probes get 503 at once."""
+"""The maximum number of outstanding probe barriers. Further probes get 503 immediately."""
 REQUEST_BYTES_MAX: Final = 64 * 1024
 HANDLER_TIMEOUT_S: Final = SYNC_TIMEOUT_MS_MAX / 1000 + 10
 
 ENDPOINTS: Final = {
     "/health": "200 while the process works, 503 with the reason when its replica halted",
     "/ready": "200 when this node is a voter, knows a leader and has caught up; ?sync&timeout_ms=N waits for it; "
-    "while it recovers, how far that is",
-    "/ready/eventual": "200 when this node takes reads and writes in eventual databases, with or without a leader",
+    "shows the progress during recovery",
+    "/ready/eventual": "200 when this node accepts reads and writes in eventual databases, with or without a leader",
     "/metrics": "Prometheus text format (docs/metrics.md)",
 }
 
@@ -56,14 +55,14 @@ _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class _Barriers:
-    """Read barriers for probes, never more than BARRIERS_MAX unanswered."""
+    """Runs read barriers for probes, with at most BARRIERS_MAX outstanding."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._unanswered = 0
 
     async def run(self) -> RaftKVError | None:
-        """None when a barrier succeeded, else why not. Cancelling leaves it counted until it is answered."""
+        """Run a barrier and return its error, or None. A cancelled barrier still counts until it completes."""
         if self._unanswered >= BARRIERS_MAX:
             return BusyError(f"{BARRIERS_MAX} probes are waiting already")
         answer: asyncio.Future[RaftKVError | None] = asyncio.get_running_loop().create_future()
@@ -79,7 +78,7 @@ class _Barriers:
 
 
 def make_app(node: Node) -> web.Application:
-    """The application for one node; also mountable in a test client."""
+    """Create the monitoring application for a running node. Tests can mount it in a test client."""
     app = web.Application(middlewares=[_guard], client_max_size=REQUEST_BYTES_MAX)
     app[_NODE] = node
     app[_REGISTRY] = make_registry(node)
@@ -93,7 +92,7 @@ def make_app(node: Node) -> web.Application:
 
 
 def make_starting_app(node_id: str, progress: Progress) -> web.Application:
-    """The application of a node that recovers its data and is not there yet."""
+    """Create the application that serves probes while the node is still recovering."""
     own = {"node": node_id, "version": __version__}
 
     async def health(_request: web.Request) -> web.StreamResponse:
@@ -106,7 +105,7 @@ def make_starting_app(node_id: str, progress: Progress) -> web.Application:
         )
 
     async def metrics(_request: web.Request) -> web.StreamResponse:
-        return _json({"error": "the node is recovering; /ready says how far it is"}, 503)
+        return _json({"error": "the node is recovering; /ready shows the progress"}, 503)
 
     app = web.Application(middlewares=[_guard], client_max_size=REQUEST_BYTES_MAX)
     for path, handler in {"/health": health, "/ready": ready, "/ready/eventual": ready, "/metrics": metrics}.items():
@@ -120,7 +119,7 @@ def _json(body: dict[str, Any], status: int = 200) -> web.Response:
 
 @web.middleware
 async def _guard(request: web.Request, handler: _Handler) -> web.StreamResponse:
-    """Every answer is JSON with a reason, every handler ends, and nothing internal leaks."""
+    """Enforce a timeout on every handler, and turn errors into JSON responses that leak no internals."""
     try:
         async with asyncio.timeout(HANDLER_TIMEOUT_S):
             response = await handler(request)
@@ -130,7 +129,7 @@ async def _guard(request: web.Request, handler: _Handler) -> web.StreamResponse:
             response.headers["Allow"] = error.headers["Allow"]
     except TimeoutError:
         response = _json({"error": f"no answer within {HANDLER_TIMEOUT_S:g} s"}, 503)
-    except Exception as error:  # noqa: BLE001 -- ends this request only
+    except Exception as error:  # noqa: BLE001 -- fails only this request
         internal_errors.report("http", error, path=request.path)
         response = _json({"error": "internal error; the log has the details"}, 500)
     response.headers["Server"] = "raftkv"
@@ -154,7 +153,7 @@ async def _health(request: web.Request) -> web.StreamResponse:
 
 
 def _alarms(node: Node) -> dict[str, Any]:
-    """Said, and no reason for another status: the node answers reads and deletions, and a restart makes no space."""
+    """Report alarms without changing the status: reads and deletes still work, and a restart would free no space."""
     texts = alarm_texts(node)
     return {"alarms": texts} if texts else {}
 
@@ -199,7 +198,7 @@ def _sync_timeout_s(request: web.Request) -> float:
 
 
 async def _why_not_ready(node: Node, barriers: _Barriers, wait_s: float, *, sync: bool) -> str:
-    """Empty when ready. With ``sync``, failures are tried again until ``wait_s`` is over."""
+    """Return why the node is not ready, or "" if it is. With ``sync``, retry failures for up to ``wait_s``."""
     reason = ""
     try:
         async with asyncio.timeout(wait_s):

@@ -1,7 +1,7 @@
-"""The node's metrics as Prometheus reads them.
+"""Exposes the node's metrics in the Prometheus format.
 
-:data:`METRICS` declares each metric once, with the function that reads it at the moment of a scrape; ``docs/metrics.md``
-is compared with it by a test.
+:data:`METRICS` declares each metric once, with a function that reads it at scrape time. A test checks
+``docs/metrics.md`` against it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Scrape:
-    """What one scrape reads, taken at its beginning."""
+    """The state that one scrape reads, captured when the scrape starts."""
 
     node: Node
     status: ReplicationStatus
@@ -47,7 +47,7 @@ Reader: TypeAlias = Callable[[Scrape], Iterable[tuple[Labels, Value]]]
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One metric: how it is called, what it means, and how it is read."""
+    """The declaration of a metric: its name, type, help text and reader."""
 
     name: str
     kind: Literal["counter", "gauge", "histogram"]
@@ -57,7 +57,7 @@ class Metric:
 
 
 def _one(read: Callable[[Scrape], Value]) -> Reader:
-    """A reader for a metric without labels."""
+    """Return a reader for a metric without labels."""
     return lambda scrape: [((), read(scrape))]
 
 
@@ -83,25 +83,25 @@ def _databases(*, expiring: bool) -> Reader:
 
 def _connections() -> tuple[Metric, ...]:
     return (
-        Metric("raftkv_connected_clients", "gauge", "Client connections open now.", _one(lambda s: len(s.node.clients))),
-        Metric("raftkv_connections_received_total", "counter", "Client connections accepted or turned away.",
+        Metric("raftkv_connected_clients", "gauge", "Open client connections.", _one(lambda s: len(s.node.clients))),
+        Metric("raftkv_connections_received_total", "counter", "Client connections accepted or rejected.",
                _one(lambda s: s.node.clients.total_received)),
-        Metric("raftkv_connections_rejected_total", "counter", "Client connections turned away at maxclients.",
+        Metric("raftkv_connections_rejected_total", "counter", "Client connections rejected because of maxclients.",
                _one(lambda s: s.node.clients.total_rejected)),
         Metric("raftkv_slow_readers_closed_total", "counter",
-               "Clients closed because they left more replies unread than client_output_buffer_limit.",
+               "Clients disconnected because their unread replies exceeded client_output_buffer_limit.",
                _one(lambda s: s.metrics.slow_readers_closed)),
-        Metric("raftkv_idle_clients_closed_total", "counter", "Clients closed by timeout.",
+        Metric("raftkv_idle_clients_closed_total", "counter", "Clients disconnected by the idle timeout.",
                _one(lambda s: s.metrics.idle_clients_closed)),
-        Metric("raftkv_protocol_errors_total", "counter", "Connections closed for bytes that are not RESP.",
+        Metric("raftkv_protocol_errors_total", "counter", "Connections closed for invalid RESP.",
                _one(lambda s: s.metrics.protocol_errors)),
-        Metric("raftkv_auth_failures_total", "counter", "AUTH or HELLO with a wrong password.",
+        Metric("raftkv_auth_failures_total", "counter", "Failed logins through AUTH or HELLO.",
                _one(lambda s: s.metrics.auth_failures)),
-        Metric("raftkv_access_denied_total", "counter", "Commands that their user may not run.",
+        Metric("raftkv_access_denied_total", "counter", "Commands denied by ACL rules.",
                _one(lambda s: s.metrics.access_denied)),
-        Metric("raftkv_network_received_bytes_total", "counter", "Bytes from clients.",
+        Metric("raftkv_network_received_bytes_total", "counter", "Bytes received from clients.",
                _one(lambda s: s.metrics.bytes_in)),
-        Metric("raftkv_network_sent_bytes_total", "counter", "Bytes to clients.",
+        Metric("raftkv_network_sent_bytes_total", "counter", "Bytes sent to clients.",
                _one(lambda s: s.metrics.bytes_out)),
     )  # fmt: skip
 
@@ -114,13 +114,13 @@ def _integrity() -> tuple[Metric, ...]:
         Metric(
             "raftkv_digest_verified_age_seconds",
             "gauge",
-            "Time since this replica's digest last agreed with a majority, or since its start.",
+            "Time since this replica's digest last agreed with a majority, or since it started.",
             _one(lambda s: s.node.integrity.verified_age_s),
         ),
         Metric(
             "raftkv_digest_cpu_seconds",
             "gauge",
-            "Processor time that the last digest of all data took.",
+            "CPU time of the last full digest.",
             _one(lambda s: s.node.integrity.digest_cpu_s),
         ),
         Metric(
@@ -154,11 +154,11 @@ def _integrity() -> tuple[Metric, ...]:
 def _tls() -> tuple[Metric, ...]:
     return (
         Metric("raftkv_tls_expiry_timestamp_seconds", "gauge",
-               "When the first certificate expires of those in use from the file that this setting names.",
+               "Earliest expiry of the certificates loaded from this setting's file.",
                lambda s: [((name,), end.timestamp()) for name, end in s.node.tls.expiry.items()], ("setting",)),
-        Metric("raftkv_tls_files_refused", "gauge", "1 while changed TLS files cannot be used, and the old ones serve.",
+        Metric("raftkv_tls_files_refused", "gauge", "1 while changed TLS files are invalid and the previous ones remain in use.",
                _one(lambda s: bool(s.node.tls.trouble))),
-        Metric("raftkv_tls_handshakes_failed_total", "counter", "Connections that came without TLS, or failed to begin it.",
+        Metric("raftkv_tls_handshakes_failed_total", "counter", "Connections that sent plaintext or failed the TLS handshake.",
                lambda s: [((port,), count) for port, count in s.node.tls.refusals.items()], ("port",)),
     )  # fmt: skip
 
@@ -166,23 +166,23 @@ def _tls() -> tuple[Metric, ...]:
 def _commands() -> tuple[Metric, ...]:
     return (
         Metric("raftkv_commands_total", "counter",
-               "Commands: ok, error (ran and answered an error), rejected (refused before they ran).",
+               "Commands by outcome: ok, error (ran and returned an error), rejected (did not run).",
                _outcomes, ("command", "outcome")),
         Metric("raftkv_command_duration_seconds", "histogram",
-               "From the command read to its reply ready, replication included.",
+               "Time from reading a command until its reply is ready, including replication.",
                lambda s: [((one.name,), one.latency) for one in s.metrics.commands], ("command",)),
-        Metric("raftkv_errors_total", "counter", "Error replies by their first word.",
+        Metric("raftkv_errors_total", "counter", "Error replies by error code.",
                lambda s: [((code,), count) for code, count in sorted(s.metrics.errors.items())], ("code",)),
-        Metric("raftkv_commands_forwarded_total", "counter", "Commands that this follower passed on to the leader.",
+        Metric("raftkv_commands_forwarded_total", "counter", "Commands that this follower forwarded to the leader.",
                _one(lambda s: s.metrics.commands_forwarded)),
-        Metric("raftkv_commands_moved_total", "counter", "Commands answered with MOVED.",
+        Metric("raftkv_commands_moved_total", "counter", "Commands redirected with MOVED.",
                _one(lambda s: s.metrics.commands_moved)),
     )  # fmt: skip
 
 
 def _keyspace() -> tuple[Metric, ...]:
     return (
-        Metric("raftkv_keys", "gauge", "Keys (db0 always, other databases when they have any).",
+        Metric("raftkv_keys", "gauge", "Keys per database. Empty databases other than db0 are omitted.",
                _databases(expiring=False), ("db",)),
         Metric("raftkv_keys_expiring", "gauge", "Keys that have an expiry.", _databases(expiring=True), ("db",)),
     )  # fmt: skip
@@ -198,54 +198,54 @@ def _raft() -> tuple[Metric, ...]:
         ("first_index", "Lowest index still in the log.", lambda s: s.status.first_index),
         ("durable_index", "Highest index on this node's disk.", lambda s: s.status.durable_index),
         ("snapshot_index", "Last index that the newest snapshot covers.", lambda s: s.status.snapshot_index),
-        ("pending", "Proposals of this node that are not applied yet.", lambda s: s.status.pending),
+        ("pending", "This node's proposals that are not yet applied.", lambda s: s.status.pending),
         ("voter", "1 while this node is a voting member.", lambda s: s.status.voter),
         ("voters", "Voting members of the cluster.", lambda s: s.status.voters),
-        ("learners", "Members that get the log and have no vote.", lambda s: s.status.learners),
-        ("configuration_index", "Log entry of the newest configuration; 0: the first one.",
+        ("learners", "Non-voting members of the cluster.", lambda s: s.status.learners),
+        ("configuration_index", "Log index of the latest configuration; 0: the initial configuration.",
          lambda s: s.status.configuration_index),
-        ("changing", "1 while a change of the members is not committed.", lambda s: s.status.changing),
-        ("cluster_version", "The cluster version, as far as this node has applied the log.",
+        ("changing", "1 while a membership change is uncommitted.", lambda s: s.status.changing),
+        ("cluster_version", "The cluster version, as of this node's applied index.",
          lambda s: s.node.machine.cluster_version),
         ("supported_version", "The highest cluster version that this node supports.", lambda _: LATEST),
-        ("repairing", "1 while a node whose disk was damaged is not yet again what it was.",
+        ("repairing", "1 while this node is recovering from a damaged disk.",
          lambda s: bool(s.status.repairing)),
-        ("apply_paused", "1 while this replica recovers from a failed apply or a wrong state.",
+        ("apply_paused", "1 while this replica recovers from a failed apply or a diverged state.",
          lambda s: bool(s.status.apply_paused)),
-        ("halted", "1 when this replica stopped; /health says why.", lambda s: bool(s.status.halted)),
+        ("halted", "1 when this replica has halted; /health gives the reason.", lambda s: bool(s.status.halted)),
     )  # fmt: skip
     return (
-        Metric("raftkv_raft_role", "gauge", "1 for the role that this node has, 0 for the others.",
+        Metric("raftkv_raft_role", "gauge", "1 for this node's current role, 0 for the other roles.",
                lambda s: [((role,), s.status.role == role) for role in ("candidate", "follower", "leader")], ("role",)),
         *(Metric(f"raftkv_raft_{name}", "gauge", meaning, _one(read)) for name, meaning, read in gauges),
-        Metric("raftkv_raft_leader_changes_total", "counter", "Changes of the leader that this node saw.",
+        Metric("raftkv_raft_leader_changes_total", "counter", "Leader changes seen by this node.",
                _one(lambda s: s.status.leader_changes)),
-        Metric("raftkv_raft_elections_total", "counter", "Elections that this node began (rounds of pre-votes).",
+        Metric("raftkv_raft_elections_total", "counter", "Elections started by this node (pre-vote rounds).",
                _one(lambda s: s.metrics.raft_events.get("pre_votes", 0))),
-        Metric("raftkv_raft_events_total", "counter", "How often each guard of the consensus layer had to act.",
+        Metric("raftkv_raft_events_total", "counter", "Times that each safety guard in the consensus layer was triggered.",
                lambda s: [((event,), count) for event, count in sorted(s.metrics.raft_events.items())], ("event",)),
-        Metric("raftkv_raft_peer_connected", "gauge", "1 while there is a link to the other member.",
+        Metric("raftkv_raft_peer_connected", "gauge", "1 while the peer is connected.",
                _peers(lambda peer: peer.connected), ("peer",)),
         Metric("raftkv_raft_peer_supported_version", "gauge", "The highest cluster version that the peer supports; 0: unknown.",
                _peers(lambda peer: peer.version), ("peer",)),
         Metric("raftkv_raft_peer_match_index", "gauge", "Highest index known to be on the peer's disk; 0 unless leader.",
                _peers(lambda peer: peer.match_index), ("peer",)),
-        Metric("raftkv_raft_peer_last_contact_seconds", "gauge", "Since the peer's last message; -1: none yet.",
+        Metric("raftkv_raft_peer_last_contact_seconds", "gauge", "Time since the peer's last message; -1: none yet.",
                _peers(lambda peer: peer.last_contact_s), ("peer",)),
     )  # fmt: skip
 
 
 def _replication() -> tuple[Metric, ...]:
     return (
-        Metric("raftkv_batch_commands", "histogram", "Commands in one log entry that this node proposed.",
+        Metric("raftkv_batch_commands", "histogram", "Commands per log entry proposed by this node.",
                _one(lambda s: s.metrics.batch_commands)),
-        Metric("raftkv_batch_size_bytes", "histogram", "Bytes of one log entry that this node proposed.",
+        Metric("raftkv_batch_size_bytes", "histogram", "Bytes per log entry proposed by this node.",
                _one(lambda s: s.metrics.batch_bytes)),
-        Metric("raftkv_apply_duration_seconds", "histogram", "Applying one log entry to the keyspace.",
+        Metric("raftkv_apply_duration_seconds", "histogram", "Time to apply one log entry to the keyspace.",
                _one(lambda s: s.metrics.apply_seconds)),
-        Metric("raftkv_fsync_duration_seconds", "histogram", "Synchronising the log with the disk.",
+        Metric("raftkv_fsync_duration_seconds", "histogram", "Time to fsync the log.",
                _one(lambda s: s.metrics.fsync_copy())),
-        Metric("raftkv_snapshot_duration_seconds", "histogram", "Writing one snapshot.",
+        Metric("raftkv_snapshot_duration_seconds", "histogram", "Time to write one snapshot.",
                _one(lambda s: s.metrics.snapshot_seconds)),
         Metric("raftkv_snapshot_size_bytes", "gauge", "Size of the newest snapshot that this process wrote.",
                _one(lambda s: s.metrics.snapshot_bytes_last)),
@@ -263,21 +263,21 @@ def _archive() -> tuple[Metric, ...]:
         return rows
 
     return (
-        Metric("raftkv_archive_working", "gauge", "0 while the last attempt to archive failed; no archive metric without archive_dir.",
+        Metric("raftkv_archive_working", "gauge", "0 if the last archive attempt failed. Archive metrics exist only with archive_dir.",
                read(lambda state, _: not state.error)),
-        Metric("raftkv_archive_index", "gauge", "Last log entry in a complete file of the archive.",
+        Metric("raftkv_archive_index", "gauge", "Last log index in a complete archive file.",
                read(lambda state, _: state.index)),
-        Metric("raftkv_archive_lag_entries", "gauge", "Entries applied here and not archived.",
+        Metric("raftkv_archive_lag_entries", "gauge", "Entries applied on this node but not yet archived.",
                read(lambda state, scrape: max(0, scrape.status.applied_index - state.index))),
-        Metric("raftkv_archive_lag_seconds", "gauge", "Since the oldest of them came.",
+        Metric("raftkv_archive_lag_seconds", "gauge", "Age of the oldest entry that is not yet archived.",
                read(lambda state, scrape: state.lag_s(scrape.node.clock.monotonic()))),
-        Metric("raftkv_archive_base_index", "gauge", "Entry of the archive's newest base.",
+        Metric("raftkv_archive_base_index", "gauge", "Log index of the archive's latest base snapshot.",
                read(lambda state, _: state.base_index)),
-        Metric("raftkv_archive_written_bytes_total", "counter", "Bytes of entries written into the archive.",
+        Metric("raftkv_archive_written_bytes_total", "counter", "Bytes of entries written to the archive.",
                read(lambda state, _: state.written_bytes)),
-        Metric("raftkv_archive_failures_total", "counter", "Attempts to archive that failed.",
+        Metric("raftkv_archive_failures_total", "counter", "Failed archive attempts.",
                read(lambda state, _: state.failures)),
-        Metric("raftkv_archive_gaps_total", "counter", "Times that a new run had to begin: points in between are lost to the archive.",
+        Metric("raftkv_archive_gaps_total", "counter", "Gaps in the archive. Each starts a new run, and points in a gap cannot be restored.",
                read(lambda state, _: state.gaps)),
     )  # fmt: skip
 
@@ -299,66 +299,66 @@ def _eventual() -> tuple[Metric, ...]:
 
     return (
         Metric("raftkv_pending_replication", "gauge",
-               "Operations on eventual databases that wait for other members; none of these metrics without such databases.",
+               "Operations waiting to be sent to peers. This and the following metrics exist only with eventual databases.",
                read(lambda exchange: sum(map(exchange.pending, exchange.peers.values())))),
-        Metric("raftkv_eventual_behind_seconds", "gauge", "Since the moment up to which the member has told all that it knew.",
+        Metric("raftkv_eventual_behind_seconds", "gauge", "Time since the point up to which this node has received all of the peer's operations.",
                behind, ("peer",)),
-        Metric("raftkv_drain_operations_total", "counter", "Times that a member came back and was sent what it had missed.",
+        Metric("raftkv_drain_operations_total", "counter", "Times that a member reconnected and was sent the operations it had missed.",
                read(lambda exchange: exchange.counters.drains)),
-        Metric("raftkv_drain_skipped_total", "counter", "Times that this was too much, and it got the data itself.",
+        Metric("raftkv_drain_skipped_total", "counter", "Times that a member was too far behind and got a full state transfer instead.",
                read(lambda exchange: exchange.counters.skipped)),
-        Metric("raftkv_drain_entries_total", "counter", "Operations that members got when they were back.",
+        Metric("raftkv_drain_entries_total", "counter", "Operations sent to members after they reconnected.",
                read(lambda exchange: exchange.counters.drained)),
-        Metric("raftkv_eventual_repaired_total", "counter", "Parts of the data that a comparison found to differ, and mended.",
+        Metric("raftkv_eventual_repaired_total", "counter", "Parts of the data that anti-entropy found to differ and repaired.",
                read(lambda exchange: exchange.counters.repaired)),
         Metric("raftkv_eventual_retained_bytes", "gauge", "Estimated memory of tombstones, and of expired keys kept for absent members.",
                read(lambda exchange: exchange.retention.held_bytes)),
-        Metric("raftkv_eventual_abandoned_members", "gauge", "Absent members for which no tombstone or expired key is kept any more.",
+        Metric("raftkv_eventual_abandoned_members", "gauge", "Absent members for which tombstones and expired keys are no longer retained.",
                read(lambda exchange: sum(one.stage == "abandoned" for one in exchange.retention.members.values()))),
-        Metric("raftkv_eventual_ahead_total", "counter", "Operations refused for now because their date is too far ahead.",
+        Metric("raftkv_eventual_ahead_total", "counter", "Operations deferred because their timestamp is too far in the future.",
                read(lambda exchange: exchange.counters.ahead)),
-        Metric("raftkv_eventual_conflicts_total", "counter", "Values that the rules have thrown away: see CRDT.CONFLICTS.",
+        Metric("raftkv_eventual_conflicts_total", "counter", "Values discarded by conflict resolution; see CRDT.CONFLICTS.",
                read(lambda exchange: exchange.store.conflicts.count)),
     )  # fmt: skip
 
 
 def _node() -> tuple[Metric, ...]:
     return (
-        Metric("raftkv_build_info", "gauge", "Always 1; the labels say what runs here.",
+        Metric("raftkv_build_info", "gauge", "Always 1; the labels identify the build, node and cluster.",
                lambda s: [((__version__, platform.python_version(), s.status.node_id, s.status.cluster_id), 1.0)],
                ("version", "python", "node", "cluster")),
-        Metric("raftkv_log_lines_dropped_total", "counter", "Log lines that standard error or the logfile did not take in time.",
+        Metric("raftkv_log_lines_dropped_total", "counter", "Log lines dropped because standard error or the logfile was too slow.",
                _one(lambda _: logs.lines_dropped())),
         Metric("raftkv_internal_errors_total", "counter",
                "Unexpected exceptions that the node survived. Each is a bug; the log has the traceback.",
                lambda _: [((where,), count) for where, count in internal_errors.counts.items()], ("where",)),
-        Metric("raftkv_uptime_seconds", "gauge", "Since the start of this node.",
+        Metric("raftkv_uptime_seconds", "gauge", "Time since this node started.",
                _one(lambda s: s.node.clock.monotonic() - s.node.started)),
         Metric("raftkv_recovery_seconds", "gauge",
-               "How long the last start took in each phase: log (checked), snapshot (loaded), replay (of the log, with the others).",
+               "Duration of each phase of the last startup: log (verify), snapshot (load), replay (apply the log, with the cluster).",
                lambda s: [((phase,), seconds) for phase, seconds in s.node.recovery.seconds.items()], ("phase",)),
     )  # fmt: skip
 
 
 def _disk() -> tuple[Metric, ...]:
     return (
-        Metric("raftkv_disk_free_bytes", "gauge", "Free on the file system of the data directory.",
+        Metric("raftkv_disk_free_bytes", "gauge", "Free space on the file system of the data directory.",
                _one(lambda s: s.node.disk.free_bytes)),
-        Metric("raftkv_disk_size_bytes", "gauge", "Size of that file system.", _one(lambda s: s.node.disk.total_bytes)),
-        Metric("raftkv_disk_reserve_bytes", "gauge", "Held in the reserve file; 0 while it is given back.",
+        Metric("raftkv_disk_size_bytes", "gauge", "Size of the data directory's file system.", _one(lambda s: s.node.disk.total_bytes)),
+        Metric("raftkv_disk_reserve_bytes", "gauge", "Size of the reserve file; 0 while it is released.",
                _one(lambda s: s.node.disk.reserve_bytes)),
-        Metric("raftkv_disk_slow_syncs_total", "counter", "Syncs of the log that took longer than disk_slow_ms.",
+        Metric("raftkv_disk_slow_syncs_total", "counter", "Log fsyncs that took longer than disk_slow_ms.",
                _one(lambda s: s.node.disk.slow_syncs)),
-        Metric("raftkv_disk_wait_seconds", "gauge", "How long what was written to the log has been waiting to be durable.",
+        Metric("raftkv_disk_wait_seconds", "gauge", "How long pending log writes have been waiting to become durable.",
                _one(lambda s: s.node.disk.waits_s)),
-        Metric("raftkv_alarm", "gauge", "1 for each alarm that stands; while one does, nothing that takes space is run.",
+        Metric("raftkv_alarm", "gauge", "1 for each active alarm. While any is active, commands that use space are rejected.",
                lambda s: [((one.node, one.kind), 1.0) for one in s.node.machine.alarms.standing], ("member", "kind")),
     )  # fmt: skip
 
 
 def _memory() -> tuple[Metric, ...]:
     return (
-        Metric("raftkv_memory_used_bytes", "gauge", "What the data takes; 0 without a limit or policy of memory.",
+        Metric("raftkv_memory_used_bytes", "gauge", "Memory used by the data; 0 if no memory limit or policy is set.",
                _one(lambda s: s.node.memory.used)),
         Metric("raftkv_memory_limit_bytes", "gauge", "The lowest maxmemory of all members, by policy; 0: none.",
                lambda s: [((s.node.memory.settings.maxmemory_policy,), s.node.memory.limit)], ("policy",)),
@@ -366,9 +366,9 @@ def _memory() -> tuple[Metric, ...]:
                _one(lambda s: s.node.memory.available)),
         Metric("raftkv_memory_warning", "gauge", "1 while more than memory_warning_threshold of the limit is used.",
                _one(lambda s: s.node.memory.warns)),
-        Metric("raftkv_memory_full", "gauge", "1 while commands that may take memory are refused.",
+        Metric("raftkv_memory_full", "gauge", "1 while commands that may use memory are rejected.",
                _one(lambda s: s.node.machine.memory.full)),
-        Metric("raftkv_evicted_keys_total", "counter", "Keys that were removed to make room.",
+        Metric("raftkv_evicted_keys_total", "counter", "Keys evicted because of maxmemory.",
                _one(lambda s: s.node.machine.memory.evicted_keys)),
     )  # fmt: skip
 
@@ -387,17 +387,19 @@ METRICS: Final = (
     *_archive(),
     *_eventual(),
 )
-"""Every metric of ours, in the order of the document."""
+"""All raftkv metrics, in the order of the documentation."""
 
 
 class NodeCollector(Collector):
-    """Reads a node when Prometheus asks."""
+    """Reads a node's metrics on each Prometheus scrape."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
 
     def collect(self) -> Iterator[Family]:
-        """One family a metric, also without samples, so that a dashboard knows its name from the first scrape on."""
+        """Yield a family for every metric, even one without samples, so dashboards see all names from the
+        first scrape.
+        """
         scrape = Scrape(self._node, self._node.replicator.status())
         for one in METRICS:
             yield _family(one, one.read(scrape))
@@ -422,7 +424,7 @@ def _family(metric: Metric, samples: Iterable[tuple[Labels, Value]]) -> Family:
 
 
 def make_registry(node: Node) -> CollectorRegistry:
-    """A registry of this node alone, with the metrics of its process (``process_...``)."""
+    """Create a registry with this node's metrics and its process metrics (``process_...``)."""
     registry = CollectorRegistry()
     registry.register(NodeCollector(node))
     ProcessCollector(registry=registry)
@@ -430,12 +432,12 @@ def make_registry(node: Node) -> CollectorRegistry:
 
 
 def metrics_text(node: Node) -> str:
-    """One scrape, in Prometheus' text format."""
+    """Return one scrape in the Prometheus text format."""
     return generate_latest(make_registry(node)).decode()
 
 
 def metrics_table() -> str:
-    """The table of ``docs/metrics.md``, in Markdown."""
+    """Render the Markdown table of ``docs/metrics.md``."""
     lines = ["| metric | type | labels | meaning |", "|---|---|---|---|"]
     for one in METRICS:
         labels = " ".join(f"`{label}`" for label in one.labels)

@@ -1,4 +1,4 @@
-"""The ``http_listen`` address: one application answers there while the node recovers, another one after."""
+"""An HTTP listener whose application can be swapped: one serves during recovery, and another afterwards."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from raftkv.server.telemetry import get_logger
 from raftkv.tls.port import TlsPort
 
 CONNECTIONS_MAX: Final = 256
-"""HTTP connections open at once; a further one is closed as soon as it is accepted."""
+"""The maximum number of open HTTP connections. Any more are closed as soon as they are accepted."""
 KEEPALIVE_TIMEOUT_S: Final = 15.0
-"""A connection that sends no complete request for so long is closed."""
+"""A connection is closed if it sends no complete request for this long."""
 SHUTDOWN_TIMEOUT_S: Final = 1.0
 BACKLOG: Final = 128
 WITHOUT_TLS: Final = (
@@ -29,21 +29,21 @@ log = get_logger("http")
 
 
 class _Refusal(asyncio.Protocol):
-    """A connection above CONNECTIONS_MAX."""
+    """Immediately closes a connection that exceeds CONNECTIONS_MAX."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()
 
 
 def _quiet() -> logging.Logger:
-    """A logger that drops everything: the errors of handlers are logged by :func:`_guard`."""
-    quiet = logging.Logger("aiohttp.server")  # noqa: LOG001 -- one of its own, so that no root handler sees it
+    """Return a logger that discards everything. The application's middleware already logs handler errors."""
+    quiet = logging.Logger("aiohttp.server")  # noqa: LOG001 -- a standalone logger, so that no root handler sees its records
     quiet.addHandler(logging.NullHandler())
     return quiet
 
 
 class HttpServer:
-    """The address of the setting ``<name>_listen``, and the application that answers there."""
+    """Listens on the address of the ``<name>_listen`` setting and serves the current application."""
 
     def __init__(
         self, address: str, tls: TlsPort | None = None, *, name: str = "http", connections_max: int = 0
@@ -56,7 +56,7 @@ class HttpServer:
         self._server: asyncio.Server | None = None
 
     async def start(self, app: web.Application | web.Server) -> None:
-        """Listen. Raises ConfigError when the address cannot be had (in use, not of this machine)."""
+        """Start listening. Raises ConfigError if the address is in use or is not local."""
         await self.use(app)
         host, port = split_address(self._address)
         try:
@@ -70,7 +70,7 @@ class HttpServer:
         log.info("http listening", address=self._address, setting=f"{self._name}_listen")
 
     async def use(self, app: web.Application | web.Server) -> None:
-        """``app`` answers from now on; connections to the one before are closed when they have their answer."""
+        """Switch to ``app``. Connections to the previous application are closed once they have their response."""
         before, runner = (
             self._runner,
             web.ServerRunner(app, shutdown_timeout=SHUTDOWN_TIMEOUT_S)
@@ -78,7 +78,7 @@ class HttpServer:
             else web.AppRunner(
                 app,
                 access_log=None,
-                logger=_quiet(),  # what is no HTTP gets its 400; a traceback of each would fill the log
+                logger=_quiet(),  # malformed requests get a 400; a traceback for each would flood the log
                 handle_signals=False,
                 handler_cancellation=True,
                 keepalive_timeout=KEEPALIVE_TIMEOUT_S,
@@ -102,7 +102,7 @@ class HttpServer:
         return server()
 
     async def stop(self) -> None:
-        """Stop listening and close what is open; safe to call twice, or without :meth:`start`."""
+        """Stop listening and close open connections. Safe to call twice, or without :meth:`start`."""
         if self._server is not None:
             self._server.close()
             self._server = None

@@ -1,4 +1,4 @@
-"""Redis servers and tools that copy the data of this node: an RDB file first, then what changes."""
+"""Replication to Redis servers and tools: a full RDB transfer, followed by a stream of changes."""
 
 from raftkv.server.replicas.replicas import Replicas
 

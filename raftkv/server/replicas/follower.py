@@ -1,8 +1,8 @@
-"""One Redis server that follows this node: it gets the value of each key that has changed, now and then.
+"""Streams changes to one Redis replica by periodically sending the current value of each changed key.
 
-So it gets as much as changed, and not as much as was done: a counter that went up a thousand times is sent once. And
-nothing that it gets has to be done again over there, where the clock and the dice are others: values come as DUMP writes
-them, with their deadlines. A transaction may be seen in part for a moment.
+Traffic depends on how many keys changed, not on how many commands ran: a counter incremented a thousand times is sent
+once. The replica never re-executes a command with its own clock or randomness, because values are sent in DUMP format
+with absolute expiry times. A transaction may briefly be partly visible on the replica.
 """
 
 from __future__ import annotations
@@ -19,61 +19,61 @@ from raftkv.store import rdb
 from raftkv.store.keyspace import DATABASES, Keyspace
 
 PAUSE_S: Final = 0.1
-"""Between two looks at what has changed."""
+"""The interval between checks for changed keys."""
 SHARE_MAX: Final = 0.3
-"""Of the event loop's time, for this: who changes much all the time is followed more slowly."""
+"""The maximum share of event loop time spent streaming. Under heavy writes the replica lags instead."""
 WORK_S: Final = 0.005
-"""So long it is at it; the loop serves others in between."""
+"""The length of one burst of work. The event loop serves other clients between bursts."""
 STEP_KEYS: Final = 32
-"""Between two looks at the time."""
+"""The number of keys processed between checks of the clock."""
 PING_S: Final = 10.0
-"""As Redis does, so that the other side knows that the silent link works."""
+"""The interval between PINGs on an idle link, which tell the replica that the link is alive, as in Redis."""
 PIECE_BYTES: Final = 1024 * 1024
 STUCK_S: Final = 60.0
-"""Who takes nothing for so long is given up (Redis' own repl-timeout)."""
+"""A replica that reads nothing for this long is disconnected (Redis' default repl-timeout)."""
 
 
 class Follower:
-    """``keyspace`` is asked for each time: a snapshot that was received takes its place."""
+    """The change stream of one Redis replica. ``keyspace`` is a getter, because installing a snapshot replaces it."""
 
     def __init__(
         self, client: Client, keyspace: Callable[[], Keyspace], monotonic: Callable[[], float], *, modules: bool
     ) -> None:
         self.client = client
         self.online = False
-        """It has the whole copy."""
+        """Whether the replica has received the full copy."""
         self.offset = 0
-        """Bytes sent since then."""
+        """The bytes sent since the full copy."""
         self._keyspace = keyspace
         self._modules = modules
         self._monotonic = monotonic
         self._changed: list[dict[bytes, None]] = [{} for _ in range(DATABASES)]
         self._under_way: Iterator[tuple[int, bytes]] = iter(())
-        """Keys whose turn it is; what changes meanwhile waits for the next round."""
+        """The remaining keys of the current round. Keys that change meanwhile wait for the next round."""
         self._left = 0
         self._selected = -1
         self._functions: dict[bytes, bytes] = {}
-        """The libraries that it was told."""
+        """The function libraries last sent to the replica."""
 
     def changed(self, database: int, key: bytes) -> None:
-        """The value at ``key``, or its deadline, is another one, or gone."""
+        """Mark a key as dirty because its value or expiry changed, or it was deleted."""
         self._changed[database][key] = None
 
     @property
     def pending(self) -> int:
-        """Keys that have changed and were not sent."""
+        """The number of changed keys not yet sent."""
         return self._left + sum(map(len, self._changed))
 
     async def put(self, data: bytes) -> None:
-        """Send, as fast as it is taken. Raises ConnectionError when the client is gone, or takes nothing."""
+        """Send data as fast as the replica reads it. Raises ConnectionError if the replica disconnects or stalls."""
         client = self.client
         for start in range(0, len(data), PIECE_BYTES):
             if not await client.drained(self._monotonic, STUCK_S):
-                raise ConnectionError("it is gone, or takes nothing")
+                raise ConnectionError("the replica disconnected or stopped reading")
             client.write(data[start : start + PIECE_BYTES])
 
     async def follow(self) -> None:
-        """Until the client is gone."""
+        """Stream changes until the replica disconnects."""
         self.online = True
         pinged = self._monotonic()
         pause_s = PAUSE_S
@@ -93,7 +93,7 @@ class Follower:
                     await self.put(data)
 
     def _batch(self, until: float) -> bytes:
-        """Commands that bring some of the changed keys up to date."""
+        """Return the commands that update the next changed keys, working until the time ``until``."""
         if not self._left:
             changed, self._changed = self._changed, [{} for _ in range(DATABASES)]
             self._left = sum(map(len, changed))
@@ -109,7 +109,7 @@ class Follower:
         return b"".join(parts)
 
     def _libraries(self) -> list[bytes]:
-        """Commands that load the functions, if there are others than before."""
+        """Return the commands that reload the function libraries, if they have changed."""
         functions = self._keyspace().library.functions
         if functions is self._functions or functions == self._functions:
             return []

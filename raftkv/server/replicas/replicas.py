@@ -1,6 +1,6 @@
-"""The first copy: an RDB file that a forked child writes into a socket, as the state is at the fork.
+"""Full synchronization of Redis replicas: a forked child writes the state at the time of the fork to a socket as RDB.
 
-What changes from that moment on is noted, and sent after it (:mod:`raftkv.server.replicas.follower`).
+Later changes are recorded and sent after the RDB file (:mod:`raftkv.server.replicas.follower`).
 """
 
 from __future__ import annotations
@@ -26,25 +26,26 @@ from raftkv.server.telemetry import Logger, contain, containment
 from raftkv.store.keyspace import Database
 
 COPIES_MAX: Final = 2
-"""Copies that are being written at once; one more is refused, and a Redis server asks again."""
+"""The maximum number of concurrent full syncs. Any more are rejected, and a Redis replica retries."""
 MARK_BYTES: Final = 20
-"""Random; in hex it ends a copy whose length was not announced."""
+"""The size of the random marker that, in hex, ends a transfer whose length was not announced."""
 SIZE_BYTES: Final = 8
 
 
 class Replicas:
-    """Of one node; any member has them, the leader or not."""
+    """Manages the Redis replicas of one node. Any member can have them, not only the leader."""
 
     def __init__(
         self, run_id: str, replicator: Replicator, machine: StateMachine, clock: Clock, log: Logger,
         eventual: Callable[[], Mapping[int, Database]], json_as: str,
     ) -> None:  # fmt: skip
-        """``eventual``: databases that the machine does not hold. They are in a copy for whoever wants that alone: their
-        changes are told to nobody who follows.
+        """``eventual`` returns the eventual databases, which are outside the state machine.
+
+        They are included only in RDB-only dumps, because their changes are not streamed to replicas.
         """
         self._eventual = eventual
         self._modules = json_as == "module"
-        """Whoever follows has RedisJSON; it does not say so itself. A copy alone always keeps documents what they are."""
+        """Whether replicas have RedisJSON, which they do not announce. RDB-only dumps always keep the JSON type."""
         self._run_id = run_id
         self._replicator = replicator
         self._machine = machine
@@ -54,15 +55,15 @@ class Replicas:
         self._tasks: set[asyncio.Task[None]] = set()
         self._copies = 0
         self._children: list[int] = []
-        """Whose work nobody waits for."""
+        """Killed child processes that have yet to be reaped."""
 
     def __iter__(self) -> Iterator[Follower]:
-        """Who copies or follows now."""
+        """Iterate over the replicas that are syncing or streaming."""
         return iter(self._followers)
 
     # ------------------------------------------------------------ changes
     def changed(self, database: int, key: bytes) -> None:
-        """The machine changed a key."""
+        """Mark a key that the state machine changed as dirty for every replica."""
         for one in self._followers:
             try:
                 one.changed(database, key)
@@ -71,15 +72,15 @@ class Replicas:
                 one.client.close()
 
     def replaced(self) -> None:
-        """A snapshot took the place of all data: they have to begin anew, and will."""
+        """Disconnect all replicas after a snapshot replaced the data. They reconnect and do a full sync."""
         for one in self._followers:
             one.client.close()
 
-    # ------------------------------------------------------------ the first copy
+    # ------------------------------------------------------------ full sync
     async def copy(self, client: Client, *, announced: bool) -> None:
-        """Send the state to a client, and then, unless it wants no more than that, all that changes.
+        """Send the full state to a client and then, unless it asked only for the RDB file, stream changes.
 
-        ``announced``: it asked with PSYNC, and is told where the stream begins.
+        ``announced`` means that the client sent PSYNC and expects a FULLRESYNC line first.
         """
         if self._copies >= COPIES_MAX:
             raise BusyError(f"{COPIES_MAX} copies are being written already; ask again")
@@ -98,7 +99,7 @@ class Replicas:
             client.blocked = False
 
     async def _caught_up(self) -> None:
-        """All that was acknowledged before is in the state here."""
+        """Wait until this node has applied every acknowledged write."""
         answer: asyncio.Future[RaftKVError | None] = asyncio.get_running_loop().create_future()
 
         def done(_now_ms: int, error: RaftKVError | None) -> None:
@@ -108,13 +109,13 @@ class Replicas:
         self._replicator.read_barrier(done)
         error = await answer
         if error is not None:
-            raise CommandError(error.message, code="NOMASTERLINK")  # for which a Redis server asks again
+            raise CommandError(error.message, code="NOMASTERLINK")  # a Redis replica retries on this code
 
     async def _copy(self, follower: Follower, ours: socket.socket, theirs: socket.socket, *, announced: bool) -> None:
         client = follower.client
         wishes = client.replica or Replica()
         began = self._clock.monotonic()
-        # No turn of the loop lies between the fork and the first change that is noted.
+        # Do not yield to the event loop between the fork and the start of change tracking, or changes would be lost.
         into = theirs.fileno()
         sized = not wishes.eof
         try:
@@ -145,10 +146,10 @@ class Replicas:
         task.add_done_callback(self._tasks.discard)
 
     def _write(self, pipe: int, wishes: Replica, *, sized: bool) -> None:
-        """In the child: the file, after its size if that is wanted."""
+        """Write the RDB file, preceded by its size if ``sized``. Runs in the forked child."""
         facts = {"raftkv-ver": __version__, "redis-bits": "64", "ctime": str(self._clock.wall_ms() // 1000)}
         others = self._eventual() if wishes.rdb_only else {}
-        # A Redis that follows gets them as commands, which one before version 7 passes over.
+        # A streaming replica gets functions as commands instead, which Redis before version 7 ignores.
         read = partial(
             self._machine.rdb,
             facts,
@@ -168,13 +169,15 @@ class Replicas:
     async def _transfer(
         self, follower: Follower, source: socket.socket, child: int, *, announced: bool, sized: bool
     ) -> int:
-        """From the child to the client; how many bytes. Raises ConnectionError when either of them ends too early."""
+        """Relay the RDB file from the child to the client and return its size. Raises ConnectionError if either side
+        fails.
+        """
         # No transport: if its set-up is cancelled, uvloop closes the descriptor, and its file object closes it again.
         source.setblocking(False)
         receive = partial(asyncio.get_running_loop().sock_recv, source)
         mark = secrets.token_hex(MARK_BYTES).encode()
         head = b"+FULLRESYNC %s 0\r\n" % self._run_id.encode() if announced else b""
-        size = await receive(SIZE_BYTES) if sized else b""  # the child writes it in one piece
+        size = await receive(SIZE_BYTES) if sized else b""  # the child sends the size in a single write
         if sized and len(size) < SIZE_BYTES:
             raise ConnectionError("the copy could not be written")
         await follower.put(head + (b"$%d\r\n" % int.from_bytes(size, "big") if sized else b"$EOF:%s\r\n" % mark))
@@ -182,8 +185,8 @@ class Replicas:
         while piece := await receive(PIECE_BYTES):
             await follower.put(piece)
             sent += len(piece)
-            await asyncio.sleep(0)  # neither call has to wait, and other clients need their turn
-        while (status := forked.ended(child)) is None:  # noqa: ASYNC110 -- its socket is closed: it ends now, and no event says so
+            await asyncio.sleep(0)  # neither call above may block, so yield to other clients
+        while (status := forked.ended(child)) is None:  # noqa: ASYNC110 -- the child closed its socket and is exiting, and no event signals that
             await asyncio.sleep(0.001)
         if status:
             self._log.error("a copy for Redis could not be written", reason=str(forked.failure(status) or "see above"))
@@ -205,16 +208,16 @@ class Replicas:
             self._listen()
 
     def _listen(self) -> None:
-        """Writes pay for it only while somebody follows."""
+        """Subscribe to key changes only while there are replicas, so that writes pay nothing otherwise."""
         self._machine.listen(self, wanted=bool(self._followers))
 
-    # ------------------------------------------------------------ life
+    # ------------------------------------------------------------ lifecycle
     def sweep(self) -> None:
-        """Now and then: children that were ended leave nothing behind."""
+        """Reap killed child processes. Called periodically."""
         self._children = [child for child in self._children if forked.ended(child) is None]
 
     async def stop(self) -> None:
-        """The node stops, and has closed its clients."""
+        """Cancel the streams at shutdown, after the node has closed its clients."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -1,4 +1,4 @@
-"""The certificates of a node: checked, kept up to date, and put before its ports."""
+"""A node's TLS certificates: validation, hot reloading, and TLS termination on its ports."""
 
 from raftkv.server.tls.service import NodeTls, certified_user
 

@@ -1,4 +1,6 @@
-"""From the files that the settings name to contexts. What could not work is refused as a whole, with ConfigError."""
+"""Builds SSL contexts from the files named in the settings. Any unusable file rejects the whole set with
+ConfigError.
+"""
 
 from __future__ import annotations
 
@@ -16,32 +18,32 @@ from raftkv.tls.names import why_no_member
 
 Use: TypeAlias = Literal["clients", "http", "peers", "dialling", "migrate"]
 Files: TypeAlias = dict[str, Pem]
-"""By their settings."""
+"""The PEM files, keyed by setting name."""
 
 _OWN: Final = ("tls_cert_file", "tls_key_file", "tls_ca_cert_file")
 _PEER: Final = ("tls_peer_cert_file", "tls_peer_key_file", "tls_peer_ca_cert_file")
 _ASKED: Final = {"no": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "yes": ssl.CERT_REQUIRED}
 _FLIGHTS: Final = 3
-"""Of each side; no handshake needs more."""
+"""The maximum number of flights that each side sends in a handshake."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contexts:
-    """All that is made of one state of the files."""
+    """The SSL contexts built from one version of the TLS files."""
 
     files: Files
     of: dict[Use, ssl.SSLContext] = field(default_factory=dict)
     expiry: dict[str, datetime] = field(default_factory=dict)
-    """By setting: when the first certificate in that file expires."""
+    """The earliest certificate expiry in each file, keyed by setting name."""
 
 
 def read_files(settings: Settings) -> Files:
-    """As they are now."""
+    """Read the current contents of the configured TLS files."""
     return {name: Pem.read(name, path) for name in (*_OWN, *_PEER) if (path := getattr(settings, name)) is not None}
 
 
 def make_contexts(settings: Settings, files: Files) -> Contexts:
-    """For each use that the settings ask for."""
+    """Build a context for each use that the settings enable."""
     made = Contexts(files)
     made.expiry.update({name: _expiry(name, pem) for name, pem in files.items() if name.endswith("cert_file")})
     chain, key, authorities = map(files.get, _OWN)
@@ -57,7 +59,7 @@ def make_contexts(settings: Settings, files: Files) -> Contexts:
         chain, key, authorities = (files.get(peer) or files[own] for peer, own in zip(_PEER, _OWN, strict=True))
         made.of["peers"] = _context(chain, key, authorities, asks=ssl.CERT_REQUIRED)
         made.of["dialling"] = _context(chain, key, authorities)
-        made.of["dialling"].check_hostname = False  # a member is known by its id, wherever it is dialled
+        made.of["dialling"].check_hostname = False  # a member is verified by its node id, not by the address dialled
         if why := _meet_itself(settings, made):
             raise ConfigError(f"no member with {authorities.origin} would accept a node with {chain.origin}: {why}")
     return made
@@ -66,14 +68,16 @@ def make_contexts(settings: Settings, files: Files) -> Contexts:
 def _context(
     chain: Pem | None, key: Pem | None, authorities: Pem | None, asks: ssl.VerifyMode | None = None
 ) -> ssl.SSLContext:
-    """Of the accepting side if it is said what that ``asks`` of the other."""
+    """Build a server context with the given client verification mode, or a client context if ``verify_mode``
+    is None.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if asks is None else ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate can be trusted without all of its root
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # allows trusting an intermediate CA without trusting its root
     if asks is not None:
         context.verify_mode = asks
-        context.num_tickets = 0  # a resumed session would not show its certificate again
+        context.num_tickets = 0  # a resumed session would skip certificate verification
     if chain is not None and key is not None:
         present(context, chain, key)
     if authorities is not None:
@@ -89,7 +93,7 @@ def _expiry(name: str, pem: Pem) -> datetime:
     except (ValueError, x509.InvalidVersion) as error:
         raise ConfigError(f"{pem.origin} holds a damaged certificate: {error}") from None
     now = datetime.now(UTC)
-    if name.endswith("ca_cert_file"):  # a bundle may keep authorities whose time is over
+    if name.endswith("ca_cert_file"):  # a bundle may contain expired CAs
         found = [one for one in found if one.not_valid_after_utc > now] or found
     elif (begin := found[0].not_valid_before_utc) > now:
         raise ConfigError(f"{pem.origin} is not valid before {begin}; check this machine's clock")
@@ -99,7 +103,10 @@ def _expiry(name: str, pem: Pem) -> datetime:
 
 
 def _meet_itself(settings: Settings, made: Contexts) -> str:
-    """Why this node would refuse itself as a member. Links last, so else that would show only when one breaks."""
+    """Run a handshake with this node's own peer certificate, and return why it fails, or "" if it succeeds.
+
+    Peer connections are long-lived, so without this check a bad certificate would show up only at the next reconnect.
+    """
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     dialler = made.of["dialling"].wrap_bio(back, there)
     acceptor = made.of["peers"].wrap_bio(there, back, server_side=True)

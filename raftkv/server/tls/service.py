@@ -1,7 +1,8 @@
-"""TLS of one node: its ports, and files that change while it runs.
+"""A node's TLS state: its TLS ports, and hot reloading of its certificate files.
 
-Files are compared by content, so it does not matter how they are replaced: in place, by a rename, or by the symbolic
-links that Kubernetes swaps. A change counts when two looks in a row find the same. Open connections stay as they are.
+Files are compared by content, so they may be replaced in place, by a rename, or through the symbolic links that
+Kubernetes swaps. A change takes effect once two consecutive polls read the same content. Open connections are not
+affected.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ from raftkv.tls.port import TlsPort
 
 LOOK_S: Final = 1.0
 QUIET_S: Final = 60.0
-"""A refusal at the same port for the same reason is logged once in this time."""
+"""Handshake failures with the same port and reason are logged at most once in this interval."""
 
 
 def certified_user(settings: Settings, transport: asyncio.BaseTransport) -> str | None:
-    """The user whom a client's verified certificate names, if certificates are to name users."""
+    """Return the user named by the client's verified certificate, or None if certificate login is off."""
     return None if settings.tls_auth_clients_user == "off" else common_name(transport.get_extra_info("peercert"))
 
 
 class NodeTls:
-    """Does nothing where the settings name no file."""
+    """Holds a node's SSL contexts and reloads them when the files change. Inactive if no TLS files are configured."""
 
     def __init__(self, settings: Settings, log: Report, monotonic: Callable[[], float]) -> None:
         """Raises ConfigError when the files cannot be used."""
@@ -41,26 +42,28 @@ class NodeTls:
         self._monotonic = monotonic
         self._made = make_contexts(settings, read_files(settings))
         self._seen: Files | str = self._made.files
-        """At the last look; or why they could not be read."""
+        """The files read by the last poll, or the error message if they could not be read."""
         self._ports: list[TlsPort] = []
         self._quiet_until: dict[tuple[str, str], float] = {}
         self.trouble = ""
-        """Why the files as they are now are not in use."""
+        """Why the files now on disk were rejected, or empty if they are in use."""
         self.refusals: dict[str, int] = {}
-        """By port."""
+        """The number of failed handshakes per port."""
 
     @property
     def expiry(self) -> dict[str, datetime]:
-        """Of the certificates in use, by the setting that names their file."""
+        """The earliest expiry of the certificates in use, keyed by the setting that names their file."""
         return self._made.expiry
 
     def context(self, use: Use) -> ssl.SSLContext:
-        """For one new connection. The settings must ask for this use."""
+        """Return the current context for a new connection. The settings must enable this use."""
         return self._made.of[use]
 
     # ------------------------------------------------------------ ports
     def port(self, use: Use) -> TlsPort | None:
-        """For one more address at which ``clients``, ``http`` or ``peers`` arrive; None if they do so without TLS."""
+        """Create the TLS acceptor for a ``clients``, ``http`` or ``peers`` listener, or return None if it has
+        no TLS.
+        """
         mode = getattr(self._settings, f"tls_{use}")
         if mode == "no":
             return None
@@ -69,7 +72,7 @@ class NodeTls:
         return self._ports[-1]
 
     def wires(self) -> Wires:
-        """For the links between members."""
+        """Return the transport for peer connections, with or without TLS."""
         port = self.port("peers")
         if port is None:
             return Wires()
@@ -84,7 +87,7 @@ class NodeTls:
 
     # ------------------------------------------------------------ files
     async def watch(self) -> None:
-        """Follow the files until this is cancelled."""
+        """Poll the files for changes until cancelled."""
         try:
             while self._made.files:
                 await asyncio.sleep(LOOK_S)
@@ -94,10 +97,10 @@ class NodeTls:
                 port.close()
 
     async def look(self) -> None:
-        """Once. Files that were refused are tried again each time: a certificate's time may have come."""
+        """Check the files once. Rejected files are retried every time, because a certificate may have become valid."""
         before = self._seen
         try:
-            self._seen = await asyncio.to_thread(read_files, self._settings)  # their disk may stall
+            self._seen = await asyncio.to_thread(read_files, self._settings)  # on a thread, because the disk may stall
         except ConfigError as error:
             self._seen = error.message
         if self._seen != before:
