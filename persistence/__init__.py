@@ -1,5 +1,5 @@
-"""A write-ahead log, a store of snapshots and a data directory that can be trusted with data.
+"""Crash-safe storage: a write-ahead log, a snapshot store and the data directory that holds them.
 
-This package stands alone: it imports nothing of raftkv, runs without asyncio, and reaches the disk only
-through :class:`persistence.files.Files`, so that a simulated or a faulty disk can take its place.
+This package is standalone. It imports nothing from raftkv, runs without asyncio, and accesses the disk only through
+:class:`persistence.files.Files`, so a simulated or faulty disk can be substituted.
 """

@@ -56,7 +56,7 @@ class ApplyProgress:
 
     @classmethod
     def open(cls, directory: str) -> Self:
-        """Map the file in ``directory``. One that is missing or unreadable starts empty. Raises OSError."""
+        """Map the file in ``directory``, recreating it empty if it is missing or invalid. Raises OSError."""
         path = Path(directory) / FILE_NAME
         found = path.read_bytes() if path.exists() else b""
         if len(found) != len(EMPTY) or not found.startswith(_HEADER):
@@ -66,21 +66,21 @@ class ApplyProgress:
         return cls(mapped, mapped.flush)
 
     def start(self, index: int) -> None:
-        """Entry ``index`` is about to be applied. Zero means that no entry is being applied."""
+        """Record that entry ``index`` is about to be applied. Zero means that no entry is being applied."""
         _INDEX.pack_into(self._buffer, _STARTED_AT, index)
 
     def finish(self, index: int) -> None:
-        """Entry ``index`` was applied."""
+        """Record that entry ``index`` was applied."""
         if index > self.finished:
             self.finished = index
             _INDEX.pack_into(self._buffer, _FINISHED_AT, index)
 
     def step(self, index: int, group: int, command: int) -> None:
-        """Entry ``index`` is being applied one command at a time, and this command runs next."""
+        """Record which command runs next while entry ``index`` is applied one command at a time."""
         _STEP.pack_into(self._buffer, _STEP_AT, index, group, command)
 
     def interrupted(self) -> tuple[int, tuple[int, int] | None]:
-        """The entry that the last process died in while applying it for the first time (0: none), and where, if known."""
+        """Return the entry whose first application killed the last process (0 if none) and, if known, the command."""
         (started,) = _INDEX.unpack_from(self._buffer, _STARTED_AT)
         if started <= self.finished:
             return 0, None

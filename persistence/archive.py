@@ -1,23 +1,23 @@
-"""An archive: the committed entries of a log, copied out into files that are complete or not there at all.
+"""The log archive: committed entries copied into files that are each written atomically.
 
 ::
 
-    DIR/lock                             flock'ed by the process that writes
-    DIR/<run>/<index>-<term>.backup      a base: the state after that entry (persistence.backup)
-    DIR/<run>/<first>-<last>.entries     entries (persistence.entries)
-    DIR/<run>/*.part                     being written; deleted when the archive is opened for writing again
+    DIR/lock                             flock'ed by the writer
+    DIR/<run>/<index>-<term>.backup      a base backup: the state after that entry (persistence.backup)
+    DIR/<run>/<first>-<last>.entries     log entries (persistence.entries)
+    DIR/<run>/*.part                     incomplete; deleted when the archive is next opened for writing
 
-A **run** is a row of entries without a gap, with the bases that lie in it; 8 digits, from 00000001. It begins with a
-base, or with entry 1. A new run begins whenever the row cannot go on: entries were compacted away before they were
-archived, or the log has become another one. What can be restored is any point of a run from its first base on (a run
-that begins with entry 1: from that entry on), never one between two runs.
+A **run** is a gapless sequence of entries plus the base backups within it. Runs are numbered from 00000001. A run
+starts with a base backup or with entry 1. A new run starts when the sequence cannot continue: entries were compacted
+before they were archived, or the log's history changed. Any point from a run's first base backup (or from entry 1)
+onwards can be restored. Points between two runs cannot.
 
-Theory: within one cluster (index, term) of an entry names all entries up to it (Raft's log matching), so files fit
-together when the term before a file's first entry is that of the entry before; the chain of digests shows besides
-that no file was exchanged. Another cluster's files have another cluster id.
+By Raft's log matching property, (index, term) identifies an entry and all of its predecessors within one cluster. A
+file therefore follows another if its previous term equals the term of the preceding entry. A chain of digests also
+detects replaced files, and the cluster id detects files from another cluster.
 
-Every file is written beside, synced and renamed: a crash loses at most what was not closed yet, and the owner's log
-still has that. After any failure the writer must be opened again.
+Every file is written under a temporary name, synced and renamed. A crash loses at most the entries that were not
+flushed, and the node's log still has those. After any failure the writer must be reopened.
 """
 
 from __future__ import annotations
@@ -44,16 +44,16 @@ _ENTRIES = re.compile(r"(\d{20})-(\d{20})" + re.escape(ENTRIES_SUFFIX), re.ASCII
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """An entry, and with it all before it, as (index, term); (0, 0) is before the first."""
+    """A log position as (index, term). (0, 0) is the position before the first entry."""
 
     index: int
     term: int
 
 
-# ------------------------------------------------------------------ looking
+# ------------------------------------------------------------------ reading
 @dataclass(frozen=True, slots=True)
 class BaseFile:
-    """A base by its name."""
+    """A base backup, as described by its file name."""
 
     path: str
     index: int
@@ -61,7 +61,7 @@ class BaseFile:
 
 
 class EntriesFile(NamedTuple):
-    """A file of entries by its name."""
+    """An entries file, as described by its file name."""
 
     path: str
     first: int
@@ -70,7 +70,7 @@ class EntriesFile(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A run by the names of its files, each kind in order."""
+    """The files of one run, in index order, as described by their names."""
 
     number: int
     path: str
@@ -86,12 +86,12 @@ class Run:
 
     @property
     def last(self) -> int:
-        """The latest; what follows a gap between files does not count as missing here."""
+        """The latest archived index. Gaps between files are not detected here."""
         return max([one.last for one in self.entries[-1:]] + [one.index for one in self.bases[-1:]], default=0)
 
 
 def runs(path: str, files: Files) -> list[Run]:
-    """All runs of an archive, oldest first. Raises ArchiveError when there is no such directory."""
+    """Return all runs of an archive, oldest first. Raises ArchiveError if the directory does not exist."""
     if not files.exists(path):
         raise ArchiveError(f"there is no archive {path}")
     return [_run(path, name, files) for name in files.listdir(path) if _RUN.fullmatch(name)]
@@ -109,7 +109,7 @@ def _run(path: str, name: str, files: Files) -> Run:
 
 
 def header_of(files: Files, path: str) -> EntriesHeader:
-    """The header of a file of entries. Raises CorruptArchiveError, OSError."""
+    """Read the header of an entries file. Raises CorruptArchiveError, OSError."""
     file = files.open_read(path)
     try:
         return read_header(file)
@@ -118,7 +118,7 @@ def header_of(files: Files, path: str) -> EntriesHeader:
 
 
 def base_info(files: Files, path: str) -> BackupInfo:
-    """What a base says of itself. Raises CorruptBackupError, CorruptSnapshotError, OSError."""
+    """Read the header and trailer of a base backup. Raises CorruptBackupError, CorruptSnapshotError, OSError."""
     file = files.open_read(path)
     try:
         return Backup(file).info
@@ -127,9 +127,9 @@ def base_info(files: Files, path: str) -> BackupInfo:
 
 
 def entries_after(files: Files, run: Run, start: Place, cluster_id: str) -> Iterator[Archived]:
-    """The entries of ``run`` after ``start``, verified to follow it and each other.
+    """Yield the entries of ``run`` after ``start``, verifying that they are contiguous.
 
-    Raises ArchiveError for a gap, another cluster's or another history's files, CorruptArchiveError for damage.
+    Raises ArchiveError for a gap or for files from another cluster or history, and CorruptArchiveError for corruption.
     """
     at, before = start, None
     for one in run.entries:
@@ -137,17 +137,17 @@ def entries_after(files: Files, run: Run, start: Place, cluster_id: str) -> Iter
             continue
         header = header_of(files, one.path)
         if header.cluster_id != cluster_id:
-            raise ArchiveError(f"{one.path} is of cluster {header.cluster_id!r}, not of {cluster_id!r}")
+            raise ArchiveError(f"{one.path} belongs to cluster {header.cluster_id!r}, not {cluster_id!r}")
         if header.first > at.index + 1:
             raise ArchiveError(f"entries {at.index + 1} to {header.first - 1} are missing: {one.path} comes next")
         if header.first == at.index + 1 and header.previous_term != at.term:
             raise ArchiveError(
-                f"{one.path} follows an entry {at.index} of term {header.previous_term}, this one is of term {at.term}: "
-                "another history"
+                f"{one.path} expects entry {at.index} to have term {header.previous_term}, but it has term {at.term}: "
+                "the histories diverge"
             )
         if before is not None and header.chain != before.digest:
             raise ArchiveError(
-                f"{one.path} was not written after {before.first} to {before.last}: a file was exchanged"
+                f"{one.path} was not written after {before.first} to {before.last}: a file was replaced"
             )
         before = header
         file = files.open_read(one.path)
@@ -158,7 +158,7 @@ def entries_after(files: Files, run: Run, start: Place, cluster_id: str) -> Iter
                     yield entry
                 elif entry.index == start.index and entry.term != start.term:
                     raise ArchiveError(
-                        f"entry {entry.index} in {one.path} is of term {entry.term}, it should be {start.term}: another history"
+                        f"entry {entry.index} in {one.path} has term {entry.term}, not {start.term}: the histories diverge"
                     )
         finally:
             file.close()
@@ -166,26 +166,26 @@ def entries_after(files: Files, run: Run, start: Place, cluster_id: str) -> Iter
 
 # ------------------------------------------------------------------ writing
 class ArchiveWriter:
-    """An archive that is open for writing; for one thread. A failure leaves it useless: open it again."""
+    """An archive open for writing. Not thread-safe. After any failure it must be reopened."""
 
     def __init__(self, path: str, cluster_id: str, files: Files, lock: FileLock) -> None:
         """Use :meth:`open`."""
         self.path = path
         self.cluster_id = cluster_id
         self.run = 0
-        """Number of the run that goes on; 0: none does."""
+        """The number of the current run, or 0 if there is none."""
         self.archived = Place(0, 0)
-        """The last entry in a closed file of the run, or its base when there is none."""
+        """The last flushed entry of the run, or the run's base backup if nothing was flushed."""
         self.added = Place(0, 0)
-        """The last entry taken in, closed or not."""
+        """The last entry added, flushed or not."""
         self.stamp_ms = 0
-        """Time of ``added``."""
+        """The timestamp of ``added``."""
         self.base_index = 0
-        """Entry of the newest base; 0 when there is none."""
+        """The index of the newest base backup, or 0 if there is none."""
         self.base_taken_ms = 0
-        """When that was begun."""
+        """The time at which the newest base backup was started."""
         self.unusable = ""
-        """Why the newest run cannot go on; a new one has to be begun."""
+        """The reason why the newest run cannot be continued, or empty if it can."""
         self._chain = NO_CHAIN
         self._files = files
         self._lock = lock
@@ -193,9 +193,10 @@ class ArchiveWriter:
 
     @classmethod
     def open(cls, path: str, *, cluster_id: str, files: Files | None = None) -> ArchiveWriter:
-        """Create or open the archive, and lock it. Where its newest run can go on is in ``archived``.
+        """Create or open the archive and lock it. ``archived`` is then the position at which the newest run resumes.
 
-        Raises ArchiveError for another cluster's, DirectoryLockedError, or DirectoryError for what the system refuses.
+        Raises ArchiveError if the archive belongs to another cluster, DirectoryLockedError, or DirectoryError for OS
+        errors.
         """
         files = files or OsFiles()
         try:
@@ -233,7 +234,7 @@ class ArchiveWriter:
             self._resume_entries(newest)
         except CorruptionError as error:
             self.unusable = str(error)
-            self._stand_at(Place(newest.last, 0), 0)  # by their names: so far it was archived, and cannot go on
+            self._stand_at(Place(newest.last, 0), 0)  # position taken from the file names; the run cannot continue
         if not newest.bases and not newest.entries:
             self.unusable = f"run {newest.number} has no file"
 
@@ -257,7 +258,7 @@ class ArchiveWriter:
     def _check_cluster(self, cluster_id: str, path: str) -> None:
         if cluster_id != self.cluster_id:
             raise ArchiveError(
-                f"{path} is of cluster {cluster_id!r}, this is cluster {self.cluster_id!r}; give it an archive of its own"
+                f"{path} belongs to cluster {cluster_id!r}, not {self.cluster_id!r}; use a separate archive"
             )
 
     def _stand_at(self, place: Place, stamp_ms: int) -> None:
@@ -265,7 +266,7 @@ class ArchiveWriter:
         self.stamp_ms = stamp_ms
 
     def begin_run(self, origin: Origin | None, read: Callable[[int, int], bytes], observer: Observer) -> None:
-        """Begin a new run at the snapshot of ``origin``, given as to :func:`stream_backup`; None: at entry 1."""
+        """Start a new run with a base backup of ``origin`` (see :func:`stream_backup`), or at entry 1 if None."""
         self._check_empty()
         empty = self.run and self._is_empty(self.run)
         self.run += 0 if empty else 1
@@ -278,19 +279,19 @@ class ArchiveWriter:
             self._stand_at(Place(origin.index, origin.term), base.facts.stamp_ms)
 
     def add_base(self, origin: Origin, read: Callable[[int, int], bytes], observer: Observer) -> BackupInfo:
-        """One more base within the run. Raises what :func:`save_backup` does."""
+        """Add a base backup to the current run. Raises the same errors as :func:`save_backup`."""
         name = f"{origin.index:020d}-{origin.term:020d}{BASE_SUFFIX}"
         info = save_backup(self._files, self._directory, join(self._directory, name), origin, read, observer)
         self.base_index, self.base_taken_ms = origin.index, origin.taken_ms
         return info
 
     def add(self, entries: Iterable[Archived]) -> None:
-        """Take in what follows ``added``.
+        """Buffer entries that follow ``added``, without writing to disk.
 
-        Nothing is written. Raises ArchiveError, changing nothing, when it does not follow.
+        Raises ArchiveError at the first entry that does not follow its predecessor.
         """
         if not self.run or self.unusable:
-            raise ArchiveError("a run has to be begun first")
+            raise ArchiveError("a run must be started first")
         for entry in entries:
             at = self.added
             if entry.index != at.index + 1 or entry.term < at.term or entry.stamp_ms < self.stamp_ms:
@@ -302,11 +303,11 @@ class ArchiveWriter:
 
     @property
     def open_bytes(self) -> int:
-        """Taken in and not written, before compression."""
+        """The uncompressed size of the buffered entries."""
         return self._writer.raw_bytes if self._writer else 0
 
     def flush(self) -> int:
-        """Make a durable file of what was taken in; its bytes. Raises OSError."""
+        """Write the buffered entries to a durable file and return its size. Raises OSError."""
         if self._writer is None:
             return 0
         header, content = self._writer.finish()
@@ -326,7 +327,7 @@ class ArchiveWriter:
         return len(content)
 
     def close(self) -> None:
-        """Give up what was not written, and the lock. Idempotent."""
+        """Discard buffered entries and release the lock. Idempotent."""
         self._writer = None
         self._lock.release()
 
@@ -346,4 +347,4 @@ class ArchiveWriter:
 
     def _check_empty(self) -> None:
         if self._writer is not None:
-            raise ArchiveError("entries were taken in that are not written yet")
+            raise ArchiveError("buffered entries are not written yet")

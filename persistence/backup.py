@@ -1,15 +1,16 @@
-"""A backup: one file that says what it is, with a snapshot in it, verified while it is written.
+"""The backup file format: a self-describing wrapper around a snapshot, verified as it is written.
 
 The layout, little-endian::
 
-    header    "RAFTBKUP", u32 crc32c of what follows in the header, u32 format version, u32 bytes of the rest;
-              the rest is JSON: the fields of Origin
-    snapshot  byte for byte as persistence.snapshots wrote it, ``snapshot_bytes`` of them
-    eventual  format 2 only: a second snapshot, which the header's field ``eventual`` describes (EventualPart)
-    trailer   u32 bytes of JSON, u32 crc32c of it, the JSON: the fields of Facts; u32 crc32c of everything before it
+    header    "RAFTBKUP", u32 crc32c of the rest of the header, u32 format version, u32 JSON length;
+              then JSON with the fields of BackupHeader
+    snapshot  ``snapshot_bytes`` bytes, exactly as persistence.snapshots wrote them
+    eventual  format 2 only: a second snapshot, described by the header's ``eventual`` field (EventualPart)
+    trailer   u32 JSON length, u32 crc32c of the JSON, JSON with the fields of BackupTrailer;
+              u32 crc32c of everything before
 
-What is known beforehand stands in the header, so that a backup can be written into a pipe; what only its
-content tells stands in the trailer. The snapshot's own checksums cover the snapshot, the last one covers all.
+Fields known in advance go in the header and fields derived from the content go in the trailer, so a backup can be
+streamed into a pipe. The snapshot has its own checksums, and the final checksum covers the whole file.
 """
 
 from __future__ import annotations
@@ -34,15 +35,15 @@ FORMAT_VERSION = 2
 SUFFIX = ".backup"
 PART_SUFFIX = ".part"
 JSON_BYTES_MAX = 64 << 10
-"""Header and trailer declare less, or are damaged."""
+"""A header or trailer that declares a larger size is corrupt."""
 PIECE_BYTES = 256 << 10
-"""Asked of the source at a time."""
+"""The number of bytes requested from the source per read."""
 
 _PREFIX = Struct("<8sIII")
 _TRAILER = Struct("<II")
 _U32 = Struct("<I")
 
-T = TypeVar("T", bound="Origin | Facts | EventualPart")
+T = TypeVar("T", bound="BackupHeader | BackupTrailer | EventualPart")
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,26 +54,26 @@ class EventualPart:
     keys: int
     snapshot_bytes: int
     missing: str
-    """Members whose latest writes it may lack."""
+    """The members whose latest writes may be missing from the snapshot."""
     quarantined: int = 0
-    """How many keys it lacks because they were quarantined on the node."""
+    """The number of keys left out because they were quarantined on the node."""
 
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Where a backup comes from: the header."""
+    """The header of a backup: the cluster, node and log position that it was taken from."""
 
     cluster_id: str
     node_id: str
     index: int
-    """Last log entry that it covers."""
+    """The index of the last log entry that the backup covers."""
     term: int
-    """Of that entry."""
+    """The term of the entry at ``index``."""
     snapshot_bytes: int
     taken_ms: int
-    """When it was begun, ms since the Unix epoch, by the clock of whoever wrote it."""
+    """The start time of the backup in Unix milliseconds, by the writer's clock."""
     program: str
-    """What wrote it, with its version."""
+    """The name and version of the program that wrote the backup."""
     eventual: EventualPart | None = None
 
     @property
@@ -83,27 +84,27 @@ class Origin:
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """What the content says: the trailer."""
+    """The trailer of a backup: statistics derived from the snapshot's content."""
 
     stamp_ms: int
-    """Time of the last entry that it covers, ms since the Unix epoch; 0 when no entry has told a time."""
+    """The timestamp of the last covered entry in Unix milliseconds, or 0 if no entry had one."""
     keys: int
     content_bytes: int
-    """Before compression."""
+    """The uncompressed size of the snapshot."""
 
 
 class Observer(Protocol):
-    """Told the content of the snapshot as it passes; knows what it means, which this package does not."""
+    """Parses snapshot content as it streams past, because this package treats that content as opaque."""
 
     def feed(self, piece: bytes) -> None: ...
     def finish(self) -> tuple[int, int]:
-        """(stamp_ms, keys). Raises what it likes when the content makes no sense to it."""
+        """Return (stamp_ms, keys). May raise any exception if the content is invalid."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class BackupInfo:
-    """A complete backup."""
+    """The header, trailer and size of a complete backup."""
 
     origin: Origin
     facts: Facts
@@ -113,12 +114,12 @@ class BackupInfo:
 def stream_backup(
     write: Callable[[bytes], None], origin: Origin, read: Callable[[int, int], bytes], observer: Observer
 ) -> BackupInfo:
-    """Write a backup of the snapshot that ``read(offset, length)`` gives, each byte once and in order.
+    """Write a backup of the snapshot that ``read(offset, length)`` returns, reading each byte once and in order.
 
     The snapshot of eventual databases, if ``origin`` has one, follows at offset ``origin.snapshot_bytes``.
 
-    Everything is verified, decompression included, as it passes. Raises CorruptSnapshotError when it does not verify or
-    is another snapshot than ``origin`` says, SnapshotError when it ends early; what was written is no backup then.
+    The data is verified, including decompression, as it streams. Raises CorruptSnapshotError if it is corrupt or does
+    not match ``origin``, and SnapshotError if it ends early. The output is then not a valid backup.
     """
     passing = _Passing(f"the snapshot of entry {origin.index}", origin.snapshot_bytes, read, write)
     passing.put(_encode_header(origin))
@@ -142,16 +143,16 @@ def stream_backup(
 def save_backup(
     files: Files, directory: str, path: str, origin: Origin, read: Callable[[int, int], bytes], observer: Observer
 ) -> BackupInfo:
-    """:func:`stream_backup` into the file ``path`` in ``directory``: written beside, synced, renamed, all or nothing.
+    """Write a backup atomically to ``path`` in ``directory``: to a temporary file, then sync and rename.
 
-    Raises what that does, and OSError. A ``.part`` of a process that was killed may stay.
+    Raises OSError and the errors of :func:`stream_backup`. A killed process may leave a ``.part`` file behind.
     """
     part = path + PART_SUFFIX
     file = files.open(part, create=True)
     try:
         info = stream_backup(file.append, origin, read, observer)
         if file.size() != info.size_bytes:
-            raise SnapshotError(f"{part}: another process writes it, too; give each backup a name of its own")
+            raise SnapshotError(f"{part}: another process is also writing it; give each backup a unique name")
         file.fdatasync()
         file.close()
         files.rename(part, path)
@@ -165,10 +166,10 @@ def save_backup(
 
 
 class Backup:
-    """A backup in an open file. ``origin`` and ``facts`` at once; iterating gives the snapshot's content (once each).
+    """Reads a backup from an open file. Iterating yields the snapshot's content.
 
-    Making it verifies header and trailer by themselves; only a whole iteration verifies everything. Raises
-    CorruptBackupError, CorruptSnapshotError.
+    The constructor verifies only the header (``origin``) and the trailer (``facts``). A complete iteration verifies the
+    whole file. Raises CorruptBackupError, CorruptSnapshotError.
     """
 
     def __init__(self, file: Readable) -> None:
@@ -212,10 +213,10 @@ class Backup:
         if crc32c(self._trailer[:-4], crc[0]) != _U32.unpack(self._trailer[-4:])[0]:
             raise self._damage(end, "the checksum over the whole file does not match")
         if content.content_bytes != self.facts.content_bytes:
-            raise self._damage(end, "the snapshot has another size than the trailer says")
+            raise self._damage(end, "the snapshot size does not match the trailer")
 
     def eventual_content(self) -> Iterator[bytes]:
-        """The content of the eventual part, if there is one; it is verified only once the iteration has ended."""
+        """Yield the content of the eventual part, if any. Verification is complete only when the iteration ends."""
         if self.origin.eventual is not None:
             start = len(self._header) + self.origin.snapshot_bytes
             part = _Slice(self._file, start, self.origin.eventual.snapshot_bytes)
@@ -234,7 +235,7 @@ class Backup:
         if crc32c(text) != crc:
             raise self._damage(at, "the checksum of the trailer does not match")
         if at + len(trailer) != self.size_bytes:
-            raise self._damage(at + len(trailer), "there is more in the file than its header says")
+            raise self._damage(at + len(trailer), "the file is longer than its header declares")
         return trailer, self._decode(text, Facts, at + _TRAILER.size)
 
     def _take(self, at: int, length: int) -> bytes:
@@ -249,11 +250,11 @@ class Backup:
             found = json.loads(text)[within] if within else json.loads(text)
             made = kind(**{one.name: found[one.name] for one in scalars if one.default is MISSING or one.name in found})
             if any(type(getattr(made, one.name)).__name__ != one.type for one in scalars):
-                raise TypeError("a field has another type")
+                raise TypeError("a field has the wrong type")
             if any(isinstance(value, int) and value < 0 for value in asdict(made).values()):
                 raise ValueError("a number is negative")
         except (ValueError, TypeError, KeyError, RecursionError) as error:
-            raise self._damage(at, f"it does not say what a backup has to: {error!r}") from error
+            raise self._damage(at, f"the backup metadata is invalid: {error!r}") from error
         return made
 
     def _damage(self, offset: int, reason: str) -> CorruptBackupError:
@@ -261,7 +262,7 @@ class Backup:
 
 
 def show_time(stamp_ms: int) -> str:
-    """``2026-11-21T14:03:07.250Z``; the number where no calendar has such a time."""
+    """Format a timestamp as ``2026-11-21T14:03:07.250Z``, or as milliseconds if it is out of calendar range."""
     if not stamp_ms:
         return "no time"
     try:
@@ -272,7 +273,7 @@ def show_time(stamp_ms: int) -> str:
 
 
 def is_backup(file: Readable) -> bool:
-    """Whether it begins as a backup does."""
+    """Return whether the file starts with the backup magic."""
     return file.pread(len(MAGIC), 0) == MAGIC
 
 
@@ -293,7 +294,7 @@ class _Slice:
 
 
 class _Passing:
-    """A snapshot that passes by, with the face of a file: read forward, noted and checksummed on the way."""
+    """A forward-only, file-like view of a snapshot stream that checksums each byte and copies it to a sink."""
 
     def __init__(
         self, path: str, size: int, read: Callable[[int, int], bytes], note: Callable[[bytes], None] | None
@@ -308,7 +309,7 @@ class _Passing:
         self._fetched = 0
 
     def put(self, data: bytes) -> None:
-        """Note bytes that are ours, not the snapshot's."""
+        """Add ``data`` to the running checksum and pass it to the sink."""
         self.crc = crc32c(data, self.crc)
         self.put_bytes += len(data)
         if self._note is not None:
@@ -319,7 +320,7 @@ class _Passing:
 
     def pread(self, length: int, offset: int) -> bytes:
         if offset != self._fetched - len(self._buffer):
-            raise ValueError("a snapshot that passes by is read forward only")
+            raise ValueError("a snapshot stream is read forward only")
         while len(self._buffer) < length and self._fetched < self._size:
             data = self._read(self._fetched, min(max(length, PIECE_BYTES), self._size - self._fetched))
             if not data:
@@ -337,7 +338,7 @@ def _check_origin(path: str, meta: SnapshotMeta, origin: Origin) -> None:
         raise CorruptSnapshotError(
             path,
             0,
-            f"it is of entry {meta.index}, term {meta.term}, not {origin.index}, term {origin.term} as announced",
+            f"it covers entry {meta.index}, term {meta.term}, not {origin.index}, term {origin.term} as announced",
         )
 
 

@@ -10,13 +10,13 @@ from typing import Protocol
 from persistence.spares import Spares
 
 PREPARE_AGAIN_S = 1.0
-"""Pause after a failed attempt to prepare a segment."""
+"""The delay after a failed attempt to preallocate a segment."""
 EVERYSEC_S = 1.0
-"""Most time between two syncs with fsync=everysec."""
+"""The maximum time between two syncs with fsync=everysec."""
 
 
 class Rounds(Protocol):
-    """What the committer drives: a log."""
+    """The part of the write-ahead log that the committer drives."""
 
     failed: Exception | None
 
@@ -29,7 +29,7 @@ class Rounds(Protocol):
 
 
 class Committer:
-    """One round at a time, as long as rounds are requested. A request during a round causes exactly one more."""
+    """Runs group-commit rounds one at a time. Any requests made during a round cause exactly one more round."""
 
     def __init__(
         self,
@@ -57,26 +57,28 @@ class Committer:
         self._thread.start()
 
     def request(self) -> None:
-        """Only the owner sets the flag and only the committer resets it, after it took the
-        semaphore: no lost wakeup.
+        """Request a round.
+
+        No wakeup is lost: only the owner sets the flag, and only the committer clears it, after acquiring the
+        semaphore.
         """
         if not self._requested:
             self._requested = True
             self._wake.release()
 
     def request_fsync(self) -> None:
-        """The round that is asked for syncs, whatever the fsync setting."""
+        """Request a round that syncs regardless of the fsync setting."""
         self._sync_asked = True
         self.request()
 
     def sync_later(self) -> None:
-        """The owner has written something itself: it is to be synced within a second, if the fsync setting says so."""
+        """Schedule a sync within a second for data that the owner wrote directly, if the fsync setting requires it."""
         if not self._written:
             self._written = True
             self.request()
 
     def stop(self) -> None:
-        """Returns when both threads have ended; a round in flight is finished first."""
+        """Finish any round in flight and wait for both threads to exit."""
         self._stopping = True
         self.request()
         if threading.current_thread() is not self._thread:
@@ -94,7 +96,7 @@ class Committer:
             overdue = unsynced and time.monotonic() >= synced_at + EVERYSEC_S
             sync = self._fsync == "always" or asked or overdue
             if sync:
-                self._written = False  # before the round: what is written from now on needs another one
+                self._written = False  # cleared before the round, so that later writes request another sync
             self._log.run_round(sync=sync)
             if sync:
                 synced_at = time.monotonic()
@@ -108,7 +110,7 @@ class Committer:
 
 
 class Preparer:
-    """Keeps a zero-filled segment ready, so that rolling to the next one costs a rename."""
+    """Keeps a zero-filled segment ready, so that a segment rollover costs only a rename."""
 
     def __init__(self, spares: Spares) -> None:
         self._spares = spares
@@ -139,6 +141,6 @@ class Preparer:
                 try:
                     self._spares.prepare(lambda: self._stopping)
                 except OSError as error:
-                    # Only help: what the log cannot do without is the committer's to report.
+                    # Preallocation is optional. The committer reports failures that actually affect the log.
                     self._spares.reserve.note(error, "preparing a segment of the log")
                     self._again_at = time.monotonic() + PREPARE_AGAIN_S

@@ -1,23 +1,22 @@
-"""The data directory of one node: who owns it, and that one process at a time uses it.
+"""A node's data directory: its identity, and the lock that limits it to one process.
 
 ::
 
     DIR/lock        flock'ed by the process that uses the directory; holds its process id
     DIR/identity    one line of JSON: format version, node id, cluster id, disk id, log id, checksum;
-                    while the directory moves to another cluster also that one's id
+                    also the target cluster id while the directory moves to another cluster
     DIR/log/        see persistence.wal
     DIR/snapshots/  see persistence.snapshots
-    DIR/damaged-N/  log and snapshots that were set aside because they were damaged, and the identity they had
+    DIR/damaged-N/  a corrupt log and its snapshots that were moved aside, with their former identity
 
-**Setting aside.** A damaged log must never be followed by an empty one under the same disk id: its node would pass for
-the one that remembers. So the directory first gets a new disk id, and an identity that says where the old content
-belongs; then the content goes there; then the identity says that it has gone. A crash leaves the damaged directory as
-it was, or one that the next :meth:`DataDirectory.open` finishes before anybody looks into it.
+**Moving damaged data aside.** An empty log must never replace a corrupt one under the same disk id, or peers would
+assume that the node still remembers its votes and entries. So the identity first gets a new disk id and the name of the
+target directory. Then the data is moved, and then the target is cleared from the identity. After a crash, the directory
+is either unchanged or the next :meth:`DataDirectory.open` completes the move before anything is read.
 
-**The log that must be there.** An empty log is what a new node has, and what a node has whose log was removed, or is on
-a file system that is not mounted. And the log of a former disk of this node may come back, with its file system. The
-identity tells these apart: it says which log is here, before anything that counts is in it
-(:meth:`DataDirectory.begin_log`).
+**Detecting a lost log.** A missing log could mean a new node, a deleted log, or an unmounted file system. A log from
+one of the node's earlier disks could also reappear when a file system is mounted. To tell these cases apart, the
+identity records the log's id before any Raft state is written to the log (:meth:`DataDirectory.begin_log`).
 """
 
 from __future__ import annotations
@@ -45,10 +44,10 @@ _IDENTITY_PART = IDENTITY + ".part"
 DAMAGED = "damaged-"
 NOTES = "report.json"
 REPAIRS_MAX = 16
-"""Former disk ids that are remembered: the others know one of them until they have taken the node back."""
-LOG_GONE = "this node has had a log, and there is none: it was removed or its file system is not mounted"
+"""The number of former disk ids kept. Peers know the node by one of them until they have readmitted it."""
+LOG_GONE = "this node's log is missing: it was removed or its file system is not mounted"
 LOG_OF_OTHERS = (
-    "this is not the log of this disk: another one, perhaps of a disk that this node had before, is in its place"
+    "the log does not belong to this disk: it was replaced, perhaps by the log of an earlier disk of this node"
 )
 
 _REMEDIES = {
@@ -65,32 +64,32 @@ _REMEDIES = {
 
 
 def explain(error: OSError, path: str, what: str = "data directory") -> DirectoryError:
-    """An error of the system, said with what to do about it."""
+    """Convert an OSError into a DirectoryError whose message says how to fix the problem."""
     remedy = _REMEDIES.get(error.errno or 0, os.strerror(error.errno) if error.errno else str(error))
     if error.errno == errno.ENOENT and error.filename and Path(error.filename).is_symlink():
-        remedy = f"{error.filename} is a link to what is not there; mount that, or mend the link"
+        remedy = f"{error.filename} is a dangling link; mount its target, or fix the link"
     return DirectoryError(f"cannot use {what} {path}: {remedy}")
 
 
 class Identity(NamedTuple):
-    """Whose data a directory holds."""
+    """The contents of the identity file: the node, cluster and disk that a directory belongs to."""
 
     node_id: str
     cluster_id: str
     disk_id: str
-    """Random, made with the directory: tells it from another one of the same node."""
+    """A random id, assigned at creation, that distinguishes this directory from others of the same node."""
     next_cluster_id: str = ""
-    """Where the data is on its way to (:meth:`DataDirectory.begin_move`). Until it has arrived no node may use it."""
+    """The target cluster of an unfinished :meth:`DataDirectory.begin_move`. No node may start while it is set."""
     repairs: tuple[str, ...] = ()
-    """Former disk ids, newest last: what they held was damaged and set aside, and this disk takes their place."""
+    """The former disk ids, newest last, whose data was corrupt and moved aside. This disk replaces them."""
     aside: str = ""
-    """Name of the directory that log and snapshots are being moved to; not empty only until they are there."""
+    """The directory that the log and snapshots are being moved to. Empty unless that move is in progress."""
     log_id: str = ""
-    """Of the log that is here: its salt, in hexadecimal. A directory without that log has lost it."""
+    """The salt of this directory's log, in hexadecimal. If no log with this salt is present, the log was lost."""
 
 
 class DataDirectory:
-    """An open, locked data directory. ``created`` is True when this :meth:`open` made it: a node without a past."""
+    """An open, locked data directory. ``created`` is True if :meth:`open` just created it, so the node is new."""
 
     def __init__(self, path: str, identity: Identity, lock: FileLock, files: Files, *, created: bool) -> None:
         """Use :meth:`open` or :meth:`open_stopped`."""
@@ -116,13 +115,14 @@ class DataDirectory:
 
     @property
     def log_salt(self) -> int:
-        """Of the log that was begun here; 0 if none was."""
+        """The log salt recorded in the identity, or 0 if none was recorded."""
         return int(self.identity.log_id or "0", 16)
 
     @property
     def lost_log(self) -> str:
-        """Why the log that was begun here is not what is here now; empty if it is, or may be: damage is told by a look at
-        the log. Raises OSError.
+        """A description of how the recorded log was lost (missing or replaced), or empty if it seems present.
+
+        Corruption is not reported here; opening the log detects it. Raises OSError.
         """
         if not self.identity.log_id:
             return ""
@@ -139,18 +139,17 @@ class DataDirectory:
     def _log_names(self) -> list[str]:
         try:
             return self._files.listdir(self.log_path)
-        except FileNotFoundError:  # nothing, or a link to what is not mounted
+        except FileNotFoundError:  # missing, or a link into an unmounted file system
             return []
 
     @classmethod
     def open(
         cls, path: str, *, node_id: str, cluster_id: str, new_disk_id: str = "", files: Files | None = None
     ) -> DataDirectory:
-        """Create or check the directory and lock it for this process.
+        """Create or validate the directory and lock it for this process.
 
-        ``new_disk_id`` (random) is what it is called from now on if it has no disk id yet.
-        Raises DirectoryLockedError, IdentityError (another node's, another cluster's, a newer version's, or
-        damaged), or DirectoryError for what the system refuses.
+        ``new_disk_id`` (random) becomes the disk id if the directory has none yet. Raises DirectoryLockedError,
+        IdentityError (wrong node, wrong cluster, newer format, or corrupt identity), or DirectoryError for OS errors.
         """
         files = files or OsFiles()
         try:
@@ -171,10 +170,10 @@ class DataDirectory:
 
     @classmethod
     def create(cls, path: str, identity: Identity, files: Files | None = None) -> DataDirectory:
-        """Create the directory, which may exist when it is empty, and lock it.
+        """Create and lock the directory. An existing directory is accepted only if it is empty.
 
-        With a ``next_cluster_id`` no node starts on it until :meth:`finish_move`. Raises DirectoryLockedError,
-        IdentityError when there is anything in it, or DirectoryError.
+        If ``identity`` has a ``next_cluster_id``, no node can start on it until :meth:`finish_move`. Raises
+        DirectoryLockedError, IdentityError if the directory is not empty, or DirectoryError.
         """
         files = files or OsFiles()
         try:
@@ -191,9 +190,9 @@ class DataDirectory:
 
     @classmethod
     def open_stopped(cls, path: str, files: Files | None = None) -> DataDirectory:
-        """Lock the directory of a node that does not run, whoever's it is, and change nothing in it.
+        """Lock the directory of any stopped node without modifying its data.
 
-        Raises DirectoryLockedError, IdentityError when it has no identity or a damaged one, or DirectoryError.
+        Raises DirectoryLockedError, IdentityError if the identity is missing or corrupt, or DirectoryError.
         """
         files = files or OsFiles()
         if not files.exists(join(path, IDENTITY)):
@@ -219,39 +218,39 @@ class DataDirectory:
         return cls(path, identity, lock, files, created=created)
 
     def begin_move(self, cluster_id: str, disk_id: str) -> None:
-        """From now on, also after a crash, no node can use the directory until :meth:`finish_move`. May be repeated.
+        """Durably mark the directory as moving to ``cluster_id``, so no node can use it until :meth:`finish_move`.
 
-        ``disk_id`` is what it is called from now on. Raises OSError; then it is as it was, or as it is to be. Raises
-        IdentityError when setting its content aside was interrupted.
+        ``disk_id`` becomes the new disk id. The call is atomic and may be repeated. Raises OSError, or IdentityError if
+        an earlier :meth:`set_aside` was interrupted.
         """
         if self.identity.aside:
-            raise IdentityError(f"what {self.path} holds is being set aside: {self.identity.aside}; finish that first")
+            raise IdentityError(f"the data in {self.path} is being moved aside to {self.identity.aside}; finish that first")
         self._identify(self.identity._replace(disk_id=disk_id, next_cluster_id=cluster_id))
 
     def finish_move(self) -> None:
-        """What the directory holds is that of its next cluster now."""
+        """Make the target of :meth:`begin_move` the directory's cluster."""
         there = self.identity.next_cluster_id
         self._identify(self.identity._replace(cluster_id=there, next_cluster_id="", repairs=()))
 
     def begin_log(self, salt: int) -> None:
-        """To be called when a log was opened or made, and before a term, a vote or an entry is written to it.
+        """Record the log's salt durably. Call this after opening the log and before writing a term, vote or entry.
 
-        ``salt`` is that of its newest segment. From now on, also after a crash, a log with another one, or none, is
-        known not to be it; nothing is known of one without a salt (0). Writes once in the life of a log. Raises OSError.
+        ``salt`` comes from the newest segment. Afterwards a missing log, or one with a different salt, is detected as
+        lost. A log without a salt (0) cannot be tracked. The identity is written only once per log. Raises OSError.
         """
         if salt != self.log_salt:
             self._identify(self.identity._replace(log_id=f"{salt:016x}" if salt else ""))
 
     def set_aside(self, new_disk_id: str, notes: bytes) -> str:
-        """Move log and snapshots away and go on empty under ``new_disk_id`` (random); the path where they are now.
+        """Move the log and snapshots aside, continue empty under ``new_disk_id`` (random), and return their new path.
 
-        ``notes`` are left there as :data:`NOTES`. Nothing may have log or snapshots open. Raises OSError; then it is as
-        it was, or the next :meth:`open` (or :meth:`finish_setting_aside`) finishes it.
+        ``notes`` is saved next to them as :data:`REPORT_FILE`. The log and snapshots must be closed. Raises OSError;
+        then either nothing changed, or the next :meth:`open` or :meth:`finish_setting_aside` completes the move.
         """
         old = self.identity
         if old.next_cluster_id:
             raise IdentityError(
-                f"{self.path} is on its way to cluster {old.next_cluster_id!r}; finish that recovery first"
+                f"{self.path} is being moved to cluster {old.next_cluster_id!r}; finish that recovery first"
             )
         name = self._next_aside()
         target = join(self.path, name)
@@ -265,7 +264,7 @@ class DataDirectory:
         return target
 
     def finish_setting_aside(self) -> None:
-        """Do what is left of a :meth:`set_aside` that was interrupted; mostly nothing. Raises OSError."""
+        """Complete an interrupted :meth:`set_aside`, if there is one. Raises OSError."""
         if not self.identity.aside:
             return
         target = join(self.path, self.identity.aside)
@@ -277,19 +276,19 @@ class DataDirectory:
         self._identify(self.identity._replace(aside=""))
 
     def asides(self) -> list[str]:
-        """Paths of what was set aside, oldest first."""
+        """Return the paths of the ``damaged-N`` directories, oldest first."""
         numbers = [name.removeprefix(DAMAGED) for name in self._files.listdir(self.path) if name.startswith(DAMAGED)]
         return [join(self.path, DAMAGED + number) for number in sorted(filter(str.isdecimal, numbers), key=int)]
 
     def notes(self) -> bytes:
-        """What was left with the newest content that was set aside; empty when there is none (any more)."""
+        """Return the report from the newest ``damaged-N`` directory that has one, or empty bytes."""
         for path in reversed(self.asides()):
             if self._files.exists(join(path, NOTES)):
                 return _read_file(join(path, NOTES), self._files)
         return b""
 
     def _next_aside(self) -> str:
-        """A new name, or that of a directory which a crash left before anything was moved there."""
+        """Return a new ``damaged-N`` name, or reuse a directory that a crash left before any data was moved into it."""
         newest = self.asides()[-1:]
         for path in newest:
             if not any(self._files.exists(join(path, name)) for name in (LOG, SNAPSHOTS)):
@@ -301,7 +300,7 @@ class DataDirectory:
         self.identity = identity
 
     def close(self) -> None:
-        """Let another process use the directory. Idempotent."""
+        """Release the lock. Idempotent."""
         self._lock.release()
 
     def forget_in_child(self) -> None:
@@ -325,18 +324,18 @@ def refuse_content(path: str, files: Files) -> None:
 
 
 def _check_or_create(path: str, wanted: Identity, files: Files) -> tuple[Identity, bool]:
-    """(what it is, whether it was created)."""
+    """Validate or create the identity file, and return (identity, whether it was created)."""
     names = files.listdir(path)
     if IDENTITY in names:
         found = _check_identity(path, wanted, files)
         part = join(path, _IDENTITY_PART)
-        if files.exists(part):  # of a process that ended while it wrote
+        if files.exists(part):  # left by a process that died while writing it
             files.unlink(part)
         return found, False
     others = [name for name in names if name not in (LOCK, _IDENTITY_PART)]
     if others:
         raise IdentityError(
-            f"{path} holds {', '.join(others[:3])} but no identity file, so it is not known whose data this is; "
+            f"{path} holds {', '.join(others[:3])} but no identity file, so the owner of the data is unknown; "
             "choose an empty directory, or restore the identity file from a backup"
         )
     _write_identity(path, wanted, files)
@@ -348,7 +347,7 @@ def _write_identity(path: str, identity: Identity, files: Files) -> None:
 
 
 def write_file(path: str, name: str, content: bytes, files: Files) -> None:
-    """Durable under its name, or not there."""
+    """Write a file atomically and durably, through a temporary file and a rename."""
     part = join(path, name + ".part")
     file = files.open(part, create=True)
     try:
@@ -374,7 +373,7 @@ def _encode_identity(identity: Identity) -> bytes:
         if not fields[name]:
             del fields[name]
     if identity.repairs:
-        fields["format"] = FORMAT_VERSION  # a program of before must not open what was set aside, or is being
+        fields["format"] = FORMAT_VERSION  # older releases must not open a directory whose data was moved aside
     return json.dumps({**fields, "crc32c": _checksum(fields)}).encode() + b"\n"
 
 
@@ -383,7 +382,7 @@ def _checksum(fields: dict[str, object]) -> int:
 
 
 def _check_identity(path: str, wanted: Identity, files: Files) -> Identity:
-    """The directory's, which must be the wanted node and cluster's; one of before there were disk ids gets one now."""
+    """Return the stored identity if its node and cluster match ``wanted``. Add a disk id if it predates them."""
     found = _read_identity(path, files)
     if found.node_id != wanted.node_id:
         raise IdentityError(
@@ -392,14 +391,14 @@ def _check_identity(path: str, wanted: Identity, files: Files) -> Identity:
         )
     if found.next_cluster_id:
         raise IdentityError(
-            f"{path} is on its way from cluster {found.cluster_id!r} to {found.next_cluster_id!r}: that was begun and "
-            "interrupted; run the same recovery again before the node is started (was it a restore, empty the directory "
+            f"{path} is being moved from cluster {found.cluster_id!r} to {found.next_cluster_id!r}, and the move was "
+            "interrupted; run the same recovery again before starting the node (if it was a restore, empty the directory "
             "and restore again)"
         )
     if found.cluster_id != wanted.cluster_id:
         raise IdentityError(
             f"{path} belongs to cluster {found.cluster_id!r}, this is cluster {wanted.cluster_id!r}; start it with its own "
-            f"cluster id (the setting cluster_id = {found.cluster_id}; left out, it follows from the members in peers), or "
+            f"cluster id (the setting cluster_id = {found.cluster_id}; if omitted, it is derived from the members in peers), or "
             "choose another directory"
         )
     if not found.disk_id:
@@ -409,7 +408,7 @@ def _check_identity(path: str, wanted: Identity, files: Files) -> Identity:
 
 
 def _read_identity(path: str, files: Files) -> Identity:
-    files.fsync_dir(path)  # whoever wrote it may have been killed before it was durable under its name
+    files.fsync_dir(path)  # the writer may have been killed before it synced the rename
     file = files.open_read(join(path, IDENTITY))
     try:
         text = file.pread(IDENTITY_BYTES_MAX, 0)

@@ -1,17 +1,17 @@
-"""One file of an archive: log entries ``first`` to ``last``, compressed, closed, never changed again.
+"""The format of an archive's entries file: log entries ``first`` to ``last``, compressed and immutable.
 
 The layout, little-endian::
 
-    header  "RAFTARCV", u32 crc32c of what follows in the header, u32 format version, u32 bytes of the rest;
-            u64 first, u64 last, u64 term of the entry before first (0: there is none), u64 term of last,
-            u64 stamp of first, u64 stamp of last, u64 bytes of the body, u64 bytes of the records,
-            u32 crc32c of the body, 16 bytes chain, the cluster's id
+    header  "RAFTARCV", u32 crc32c of the rest of the header, u32 format version, u32 length of the fields;
+            u64 first, u64 last, u64 term of the entry before first (0 if none), u64 term of last,
+            u64 timestamp of first, u64 timestamp of last, u64 body length, u64 uncompressed length,
+            u32 crc32c of the body, 16-byte chain, the cluster id
     body    one zstd frame of records
-    record  u64 index, u64 term, u64 stamp, u32 bytes of the payload; the payload
+    record  u64 index, u64 term, u64 timestamp, u32 payload length; the payload
 
-``stamp`` is the time of an entry in ms since the Unix epoch, as its owner tells it; it never goes back. ``chain`` is
-the BLAKE2b (16 bytes) of the header of the file before, zeros in the first one of a run: since a header has the
-checksum of its body, a row of files whose chain holds is the row that was written.
+Timestamps are Unix milliseconds supplied by the caller, and never decrease. ``chain`` is the 16-byte BLAKE2b of the
+previous file's header, or zeros in the first file of a run. Each header includes its body's checksum, so an intact
+chain shows that no file was replaced.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _RECORD = Struct("<QQQI")
 
 @dataclass(frozen=True, slots=True)
 class Archived:
-    """One entry with its time."""
+    """A log entry with its timestamp."""
 
     index: int
     term: int
@@ -53,13 +53,13 @@ class Archived:
 
 @dataclass(frozen=True, slots=True)
 class EntriesHeader:
-    """What a file says of itself."""
+    """The header of an entries file."""
 
     cluster_id: str
     first: int
     last: int
     previous_term: int
-    """Term of the entry before ``first``; 0 when that is the first of all."""
+    """The term of the entry before ``first``, or 0 if ``first`` starts the log."""
     last_term: int
     first_stamp_ms: int
     last_stamp_ms: int
@@ -67,7 +67,7 @@ class EntriesHeader:
     raw_bytes: int
     body_crc: int
     chain: bytes
-    """Digest of the file before; :data:`NO_CHAIN` in the first of a run."""
+    """The digest of the previous file, or :data:`NO_CHAIN` in the first file of a run."""
 
     def encode(self) -> bytes:
         rest = (
@@ -82,12 +82,12 @@ class EntriesHeader:
 
     @property
     def digest(self) -> bytes:
-        """What the next file of the run names as its chain."""
+        """The value that the next file of the run stores as its ``chain``."""
         return blake2b(self.encode(), digest_size=len(NO_CHAIN)).digest()
 
 
 class EntriesWriter:
-    """Collects entries in memory, compressed, until :meth:`finish` makes a file's bytes of them."""
+    """Compresses entries in memory until :meth:`finish` returns them as a complete file."""
 
     def __init__(self, cluster_id: str, previous_term: int, chain: bytes) -> None:
         self._cluster_id = cluster_id
@@ -104,7 +104,7 @@ class EntriesWriter:
         return self._first is None
 
     def add(self, entry: Archived) -> None:
-        """The next one: the caller sees to it that no index is left out and no stamp goes back."""
+        """Append an entry. The caller ensures that indexes are contiguous and timestamps never decrease."""
         payload = entry.payload
         self._body += self._compressor.compress(_RECORD.pack(entry.index, entry.term, entry.stamp_ms, len(payload)))
         self._body += self._compressor.compress(payload)
@@ -113,8 +113,8 @@ class EntriesWriter:
         self._last = entry
 
     def finish(self) -> tuple[EntriesHeader, bytes]:
-        """(what it says of itself, the whole file). There must be an entry."""
-        assert self._first is not None and self._last is not None  # noqa: PT018 -- one state, not two
+        """Return the header and the bytes of the whole file. At least one entry must have been added."""
+        assert self._first is not None and self._last is not None  # noqa: PT018 -- both are set together
         self._body += self._compressor.flush()
         header = EntriesHeader(
             self._cluster_id, self._first.index, self._last.index, self._previous_term, self._last.term,
@@ -124,7 +124,7 @@ class EntriesWriter:
 
 
 def read_header(file: Readable) -> EntriesHeader:
-    """The verified header, which must fit the file's size. Raises CorruptArchiveError."""
+    """Read and verify the header, and check it against the file size. Raises CorruptArchiveError."""
     prefix = _take(file, 0, _PREFIX.size)
     magic, crc, version, length = _PREFIX.unpack(prefix)
     if magic != MAGIC:
@@ -140,12 +140,12 @@ def read_header(file: Readable) -> EntriesHeader:
     cluster_id = rest[_FIELDS.size :].decode("utf-8", "replace")
     header = EntriesHeader(cluster_id, *_FIELDS.unpack_from(rest))
     if file.size() != _PREFIX.size + length + header.body_bytes or not 0 < header.first <= header.last:
-        raise CorruptArchiveError(file.path, 0, f"it has {file.size()} bytes, its header says another size")
+        raise CorruptArchiveError(file.path, 0, f"it has {file.size()} bytes, which does not match its header")
     return header
 
 
 def read_entries(file: Readable) -> Iterator[Archived]:
-    """All entries, after all stored bytes were verified. Memory: the largest entry. Raises CorruptArchiveError."""
+    """Verify the body checksum, then yield the entries one at a time. Raises CorruptArchiveError."""
     header = read_header(file)
     start = file.size() - header.body_bytes
     crc = 0
@@ -158,7 +158,7 @@ def read_entries(file: Readable) -> Iterator[Archived]:
     while records.left:
         index, term, stamp_ms, length = _RECORD.unpack(records.take(_RECORD.size))
         if index != expected:
-            raise records.damage(f"entry {index} stands where {expected} should")
+            raise records.damage(f"found entry {index} where {expected} was expected")
         yield Archived(index, term, stamp_ms, records.take(length))
         expected += 1
     if expected != header.last + 1:
@@ -167,7 +167,7 @@ def read_entries(file: Readable) -> Iterator[Archived]:
 
 
 class _Records:
-    """Decompressed bytes, in order; never more than was declared, and none that are not there."""
+    """Reads the decompressed body sequentially, never past its declared length."""
 
     def __init__(self, file: Readable, start: int, raw_bytes: int) -> None:
         self.left = raw_bytes
@@ -177,7 +177,7 @@ class _Records:
         self._read: Callable[[int], bytes] = decompressor.stream_reader(self, read_size=READ_BYTES).read
 
     def read(self, size: int = -1) -> bytes:
-        """The file-like face that the decompressor reads from."""
+        """Supply compressed bytes to the decompressor, which treats this object as a file."""
         data = self._file.pread(READ_BYTES if size < 0 else size, self._at)
         self._at += len(data)
         return data

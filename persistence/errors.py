@@ -4,20 +4,20 @@ from __future__ import annotations
 
 
 class PersistenceError(Exception):
-    """Base of all errors raised on purpose here.
+    """The base class of this package's errors.
 
-    ``definite`` is True when the operation that raised it certainly has no effect, now or after a restart.
+    ``definite`` is True if the failed operation certainly has no effect, now or after a restart.
     """
 
     definite = True
 
 
 class OutOfRangeError(PersistenceError, IndexError):
-    """The caller's fault: an index that the log does not hold, or an append that would leave a hole."""
+    """The caller used an index that is not in the log, or appended an entry that would leave a gap."""
 
 
 class CorruptionError(PersistenceError):
-    """Bytes that were once durable are damaged; names the file and the offset of the damage."""
+    """Data that was durable is corrupt. The error names the file and the offset."""
 
     definite = False
 
@@ -29,7 +29,7 @@ class CorruptionError(PersistenceError):
 
 
 class CorruptLogError(CorruptionError):
-    """A log that must not be used: acknowledged records may be among the damaged ones."""
+    """The log is corrupt and must not be used, because acknowledged records may be affected."""
 
 
 class CorruptSnapshotError(CorruptionError):
@@ -45,15 +45,15 @@ class CorruptArchiveError(CorruptionError):
 
 
 class ArchiveError(PersistenceError):
-    """An archive that does not hold what was asked of it: a gap, another cluster's files, a point out of range."""
+    """The archive cannot serve the request: it has a gap or another cluster's files, or the point is out of range."""
 
 
 class UnknownVersionError(CorruptLogError, CorruptSnapshotError):
-    """Intact, and of a format version that this program does not read: another program's data, no damage."""
+    """The file is intact, but its format version is not supported by this release."""
 
 
 class LogFailedError(PersistenceError):
-    """A write or a sync failed once. What the disk holds is unknown until the log is opened again."""
+    """A write or sync has failed. The state on disk is unknown until the log is reopened."""
 
     definite = False
 
@@ -63,7 +63,7 @@ class LogClosedError(PersistenceError):
 
 
 class SnapshotError(PersistenceError):
-    """A snapshot could not be written or received; the ones that were there are untouched."""
+    """A snapshot could not be written or received. Existing snapshots are unaffected."""
 
 
 class DirectoryError(PersistenceError):

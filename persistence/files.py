@@ -1,9 +1,8 @@
-"""Every touch of the disk, as a port: :class:`Files` and :class:`File`, and the operating system's own.
+"""The file system interface (:class:`Files` and :class:`File`) and its operating system implementation.
 
-What an implementation owes its caller: after :meth:`File.fdatasync` returns, every byte written before it and
-the file's size survive a power cut; after :meth:`Files.fsync_dir` returns, so do the names created, renamed and
-removed before it. Nothing else does, and what was not synced may survive in part and in any order.
-Failures are ``OSError``.
+The durability contract: after :meth:`File.fdatasync` returns, all earlier writes and the file's size survive a power
+cut. After :meth:`Files.fsync_dir` returns, so do earlier creations, renames and deletions in that directory. Unsynced
+changes may survive partially and in any order. Failures raise ``OSError``.
 """
 
 # ruff: noqa: PTH100, PTH102, PTH104, PTH108, PTH120, PTH208 -- the thin layer over the system calls; paths are strings
@@ -25,19 +24,19 @@ IOV_BUFFERS_MAX = 1024
 ZERO_SLICE_BYTES = 1 << 20
 """Preallocation writes and syncs this much at a time, so that the log's own syncs wait for one slice at most."""
 ZERO_REST_RATIO = 3
-"""Between two slices it rests for so many times as long as one took: it is in no hurry, and the log's syncs are."""
+"""Preallocation sleeps this many times as long as the last slice took, to leave the disk free for log syncs."""
 ZERO_REST_S_MAX = 0.2
 _ZEROS = bytes(ZERO_SLICE_BYTES)
 _DSYNC: int = getattr(os, "RWF_DSYNC", 0)
 
 
 def join(directory: str, name: str) -> str:
-    """The path of ``name`` in ``directory``, for any :class:`Files`."""
+    """Return the path of ``name`` in ``directory``, valid for any :class:`Files` implementation."""
     return f"{directory.rstrip('/')}/{name}"
 
 
 class Readable(Protocol):
-    """What a reader needs of a file."""
+    """The read-only subset of :class:`File`."""
 
     @property
     def path(self) -> str: ...
@@ -56,18 +55,18 @@ class File(Protocol):
         ...
 
     def pwrite(self, buffers: Sequence[Buffer], offset: int, *, sync: bool = False) -> None:
-        """Write all of ``buffers``, one after the other, from ``offset`` on.
+        """Write all of ``buffers`` consecutively, starting at ``offset``.
 
-        ``sync``: these bytes (not those of earlier calls) are durable when the call returns.
+        With ``sync``, these bytes (but not those of earlier calls) are durable when the call returns.
         """
         ...
 
     def pread(self, length: int, offset: int) -> bytes:
-        """``length`` bytes from ``offset``; fewer only at the end of the file."""
+        """Read ``length`` bytes at ``offset``. The result is shorter only at the end of the file."""
         ...
 
     def size(self) -> int:
-        """Bytes."""
+        """Return the file size in bytes."""
         ...
 
     def truncate(self, size: int) -> None:
@@ -79,26 +78,23 @@ class File(Protocol):
         ...
 
     def preallocate(self, size: int, give_up: Callable[[], bool]) -> bool:
-        """Make the file ``size`` bytes of durable zeros, so that no later write below needs new blocks.
+        """Fill the file with ``size`` durable zero bytes, so that later writes in that range need no new blocks.
 
-        Asks ``give_up`` between pieces; False when it stopped because of that.
+        Poll ``cancelled`` between slices, and return False if it stopped the work.
         """
         ...
 
     def claim(self, size: int) -> None:
-        """Give the file ``size`` bytes of blocks, whatever they hold.
-
-        Raises OSError (ENOSPC) when there are not as many.
-        """
+        """Allocate ``size`` bytes of blocks with unspecified content. Raises OSError (ENOSPC) if the disk is full."""
         ...
 
     def close(self) -> None:
-        """Idempotent; syncs nothing."""
+        """Close the file without syncing. Idempotent."""
         ...
 
 
 class FileLock(Protocol):
-    """A lock that this process holds until :meth:`release` or its end."""
+    """A file lock, held until :meth:`release` is called or the process exits."""
 
     def release(self) -> None: ...
 
@@ -116,11 +112,11 @@ class LockHeldError(Exception):
 
 
 class Space(NamedTuple):
-    """Bytes of a file system."""
+    """The total and free bytes of a file system."""
 
     total: int
     free: int
-    """For this process: without what is set aside for others."""
+    """The bytes available to this process, excluding reserved blocks."""
 
 
 class Files(Protocol):
@@ -141,11 +137,11 @@ class Files(Protocol):
     def exists(self, path: str) -> bool: ...
 
     def listdir(self, path: str) -> list[str]:
-        """Names, sorted."""
+        """Return the names in the directory, sorted."""
         ...
 
     def rename(self, old: str, new: str) -> None:
-        """Atomically; ``new`` is replaced. Durable after :meth:`fsync_dir`."""
+        """Rename atomically, replacing ``new``. The rename is durable after :meth:`fsync_dir`."""
         ...
 
     def unlink(self, path: str) -> None: ...
@@ -153,7 +149,7 @@ class Files(Protocol):
     def fsync_dir(self, path: str) -> None: ...
 
     def space(self, path: str) -> Space:
-        """Of the file system that holds ``path``."""
+        """Return the total and free space of the file system that holds ``path``."""
         ...
 
     def lock(self, path: str, note: bytes) -> FileLock:
@@ -178,7 +174,7 @@ class OsFile:
         self.pwrite([data], self.size())
 
     def pwrite(self, buffers: Sequence[Buffer], offset: int, *, sync: bool = False) -> None:
-        # One system call for write and sync also gives the interpreter lock away once instead of twice.
+        # Writing and syncing in one system call also releases the GIL once instead of twice.
         single_call = sync and _DSYNC != 0 and len(buffers) <= IOV_BUFFERS_MAX
         flags = _DSYNC if single_call else 0
         for start in range(0, len(buffers), IOV_BUFFERS_MAX):
@@ -239,9 +235,9 @@ class OsFile:
                 self._pwritev([_ZEROS[: size - offset]], offset, 0)
 
     def _allocate(self, size: int) -> bool:
-        """Have the file system claim blocks; False when it cannot without their being written.
+        """Allocate blocks with posix_fallocate, and return False if that is unsupported.
 
-        glibc then writes them itself. musl does not, and macOS has no such call.
+        glibc emulates the call by writing. musl does not, and macOS lacks the call.
         """
         try:
             os.posix_fallocate(self._fd, 0, size)
@@ -260,7 +256,7 @@ class OsFile:
 
 
 def _skip(buffers: Sequence[Buffer], count: int) -> list[Buffer]:
-    """What is left of ``buffers`` after their first ``count`` bytes."""
+    """Return ``buffers`` without their first ``count`` bytes."""
     rest: list[Buffer] = []
     for buffer in buffers:
         if count >= len(buffer):
@@ -272,7 +268,7 @@ def _skip(buffers: Sequence[Buffer], count: int) -> list[Buffer]:
 
 
 class OsFileLock:
-    """An flock on a file; the kernel drops it when the process ends, however it ends."""
+    """An flock on a file. The kernel releases it when the process exits for any reason."""
 
     __slots__ = ("_fd",)
 
@@ -301,7 +297,7 @@ class OsFiles:
 
     def open_read(self, path: str) -> OsFile:
         file = OsFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
-        if file.is_pipe():  # its size is 0, and nobody shall take what comes out of it for a file that was cut short
+        if file.is_pipe():  # a pipe reports size 0 and would be mistaken for a truncated file
             file.close()
             raise OSError(errno.ESPIPE, "it is a pipe, and has to be a file", path)
         return file
@@ -311,8 +307,8 @@ class OsFiles:
         try:
             os.mkdir(path, 0o700)
         except FileExistsError:
-            # Whoever made it may have been killed before its name was durable. We did not where we may not open its
-            # parent.
+            # The directory's creator may have been killed before it synced the parent. If the parent cannot be opened,
+            # this program did not create the directory.
             with contextlib.suppress(PermissionError):
                 self.fsync_dir(parent)
         else:

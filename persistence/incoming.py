@@ -1,8 +1,7 @@
-"""A snapshot on its way from another node: kept over broken links and restarts, believed chunk by chunk.
+"""Receives a snapshot from another node. The transfer is verified per chunk and resumes after a disconnect or restart.
 
-It grows in ``incoming-INDEX-TERM-SIZE-SEAL.part``: the name says which file it is a part of. What an
-earlier life of the process received is verified and decompressed like what has just arrived, and written
-again; nothing counts for being there.
+Data is written to ``incoming-INDEX-TERM-SIZE-SEAL.part``, whose name identifies the source file. Bytes received before
+a restart are not trusted: they are verified and decompressed like new data, and then rewritten.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ from persistence.snapshot_file import (
 )
 
 INPUT_BYTES = 1024
-"""What arrives is decompressed in pieces of so many bytes: none can become more than 32 MiB."""
+"""The decompressor's input size per step, which limits each step's output to 32 MiB."""
 
 
 class Directory(Protocol):
-    """What it needs of :class:`persistence.snapshots.SnapshotStore`."""
+    """The part of :class:`persistence.snapshots.SnapshotStore` that an incoming snapshot uses."""
 
     directory: str
     files: Files
@@ -52,9 +51,9 @@ class Directory(Protocol):
 
 
 class IncomingSnapshot:
-    """One file of another node on its way in: written piece by piece, verified and decompressed as it arrives.
+    """A snapshot file being received from another node, verified and decompressed as it arrives.
 
-    ``offset`` is where the next piece begins. It may go back: what turns out to be damaged is cut off.
+    ``offset`` is where the next piece must start. It can move backwards, because corrupt data is truncated.
     """
 
     def __init__(self, store: Directory, name: str, total_bytes: int, seal: bytes) -> None:
@@ -77,19 +76,19 @@ class IncomingSnapshot:
             self.offset = 0
         self._refuse_without_room()
         self.resumed_bytes = self.offset
-        """So much of it an earlier life of this process had received. Nothing of it is believed before it verifies."""
+        """The number of bytes received before this transfer resumed. They are verified again before use."""
         self._written_again = 0
         self._start_over()
 
     def _refuse_without_room(self) -> None:
-        """Better than to fill the disk up with what cannot end. What a quota leaves is not seen here.
+        """Raise OSError (ENOSPC) if the rest of the snapshot cannot fit, instead of filling the disk.
 
-        Raises OSError (ENOSPC); a part that is here stays.
+        Data that was already received is kept. Quotas are not taken into account.
         """
         store, missing = self._store, self.total_bytes - self.offset
         reserve, space = store.reserve, store.files.space(store.directory)
         free = space.free + (reserve.size_bytes if reserve.held else 0)
-        if free >= missing or not space.total:  # without a total the file system does not tell
+        if free >= missing or not space.total:  # a total of 0 means that the file system does not report space
             return
         if self.offset:
             self.close()
@@ -107,13 +106,13 @@ class IncomingSnapshot:
 
     @property
     def is_whole(self) -> bool:
-        """Everything is here, and verified."""
+        """Whether the whole snapshot has been received and verified."""
         return self._info is not None
 
     def write(self, offset: int, data: Buffer) -> None:
-        """Add the piece at ``offset``, which must be ``self.offset``: anything else is refused, and nothing changes.
+        """Write ``data`` at ``offset``. Raises SnapshotError, changing nothing, unless ``offset == self.offset``.
 
-        On a full disk it takes the store's reserve. Raises OSError.
+        If the disk is full, release the store's reserve and retry. Raises OSError.
         """
         if self._file is None or offset != self.offset or offset + len(data) > self.total_bytes:
             raise SnapshotError(
@@ -131,11 +130,10 @@ class IncomingSnapshot:
         self.offset += len(data)
 
     def advance(self, sink: Callable[[bytes], object], limit: int) -> bool:
-        """Verify what has arrived, and give its content to ``sink``: about ``limit`` bytes, or a chunk that has no
-        content.
+        """Verify the received data and pass about ``limit`` bytes of decompressed content to ``sink``.
 
-        False when all that can be done with what is here was done. Raises CorruptSnapshotError when it is damaged: it
-        is cut off after the last chunk that verifies, and its content begins anew, for another sink.
+        Return False when all received data has been processed. On corruption, truncate the file after the last valid
+        chunk and raise CorruptSnapshotError. The content then restarts from the beginning and needs a new sink.
         """
         file = self._opened()
         given = 0
@@ -154,7 +152,7 @@ class IncomingSnapshot:
                 if self._content_bytes > self._content_bytes_max:
                     self._cut(0)
                     raise CorruptSnapshotError(
-                        self._path, 0, "more comes out of it than the file that was announced has"
+                        self._path, 0, "it decompresses to more than the announced size"
                     )
                 self._content_crc = crc32c(piece, self._content_crc)
                 given += len(piece)
@@ -165,7 +163,7 @@ class IncomingSnapshot:
         return True
 
     def _end_of_next(self, file: File) -> int:
-        """Where the header, or the next chunk, or the footer ends, once it has arrived as a whole; until then 0."""
+        """Return the end offset of the next header, chunk or footer, or 0 if it has not fully arrived."""
         at = 0 if self._reader is None else self._reader.offset
         if self._reader is None:
             head = file.pread(min(PREFIX.size, self.offset), 0)
@@ -179,7 +177,7 @@ class IncomingSnapshot:
                 need += min(CHUNK.unpack(head)[0], CHUNK_BYTES_MAX) or FOOTER.size
         if self.offset - at >= need:
             return at + need
-        return self.offset if self.offset == self.total_bytes else 0  # too short: for the reader to say
+        return self.offset if self.offset == self.total_bytes else 0  # truncated file: the reader reports the error
 
     def _read_next(self, file: File) -> None:
         reader = self._reader
@@ -198,8 +196,9 @@ class IncomingSnapshot:
             self._end(reader)
 
     def _write_again(self, file: File, end: int) -> None:
-        """What an earlier life received, up to ``end``: after a sync that failed the page cache may show what the disk
-        has not, and the next sync would leave it out.
+        """Rewrite the bytes received before the transfer resumed, up to ``end``.
+
+        After a failed sync the page cache may hold data that is not on disk, and the next sync would skip that data.
         """
         end = min(end, self.resumed_bytes)
         while self._written_again < end:
@@ -227,13 +226,13 @@ class IncomingSnapshot:
         self._opened().truncate(self.offset)
 
     def sync(self) -> None:
-        """Make what was written durable. May run on another thread."""
+        """Make the received data durable. May be called from another thread."""
         self._opened().fdatasync()
 
     def publish(self, *, replacing: bool = False) -> SnapshotInfo:
-        """Make it visible under its name; it must be whole and synced. Raises OSError.
+        """Rename the snapshot to its final name. It must be complete and synced. Raises OSError.
 
-        With ``replacing`` the store's other snapshots are moved aside.
+        With ``replacing``, the store's other snapshots are moved aside.
         """
         info, file = self._info, self._opened()
         if info is None:
@@ -244,10 +243,10 @@ class IncomingSnapshot:
         return info
 
     def finish(self) -> SnapshotInfo:
-        """Verify what is left to verify, then make it durable and visible.
+        """Verify the remaining data, then sync and publish the snapshot.
 
-        Raises SnapshotError when it is incomplete (it can be continued), CorruptSnapshotError when it does not
-        verify (see :meth:`advance`). The snapshots that were there are untouched in both cases.
+        Raises SnapshotError if the snapshot is incomplete (the transfer can continue), or CorruptSnapshotError if it is
+        corrupt (see :meth:`advance`). Existing snapshots are unaffected in both cases.
         """
         while self.advance(_nowhere, CHUNK_BYTES):
             pass
@@ -255,13 +254,13 @@ class IncomingSnapshot:
         return self.publish()
 
     def close(self) -> None:
-        """Keep the part for another time. Idempotent."""
+        """Close the file and keep it, so that the transfer can be resumed. Idempotent."""
         if self._file is not None:
             self._file.close()
             self._file = None
 
     def abort(self) -> None:
-        """Leave no trace. Idempotent; does nothing after publish()."""
+        """Delete the partial file. Idempotent; does nothing after publish()."""
         if self._file is not None:
             self.close()
             self._store.remove_part(self._part)

@@ -1,13 +1,13 @@
-"""Looking into a log and at snapshots: what is there, and what of it verifies. Nothing is locked, changed or deleted.
+"""Read-only inspection of logs and snapshots: what they contain and how much of it verifies. No lock is taken.
 
-The verdict on a log is that of the code that opens the log (:func:`persistence.recovery.recover`, through a layer that
-keeps its repairs to itself), so that the two cannot differ. What that code does not say is added here: how far each
-segment verifies, and how much of what lies after damage still does.
+The verdict on a log comes from the real recovery code (:func:`persistence.recovery.recover`), run on an in-memory
+overlay, so inspection and startup cannot disagree. This module adds how far each segment verifies and how many valid
+records follow any corruption.
 
-The log may be in use. Then its end moves while it is read, segments are rolled, recycled and deleted, and a look may
-meet any of it half done. Two facts tell this from damage: a segment that is not the newest is never changed under its
-name; and where a record proves that what lies before it was durable, a second look sees that as it is. So an error
-counts when a second look finds the same.
+The log may be in use, so a scan can observe a half-finished write, rollover, recycling or deletion. Two facts
+distinguish that from corruption. Only the newest segment changes under its name. And if a record proves that earlier
+data was durable, a second scan sees that data in its final state. An error is therefore reported only if a second scan
+finds the same error.
 """
 
 from __future__ import annotations
@@ -36,16 +36,16 @@ from persistence.spares import PREPARATION_SUFFIX, READY_SUFFIX, Spares
 from persistence.writer import DiskState
 
 LOOKS_MAX = 20
-"""A log that loses a segment during each of so many looks is given up on."""
+"""The number of scans after which a constantly changing log raises :class:`BusyLogError`."""
 
 
 class BusyLogError(PersistenceError):
-    """The log changes faster than it can be looked at."""
+    """The log changes too quickly to be inspected."""
 
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """Bytes ``start .. end`` of a segment in which records were durable once, and none verifies now."""
+    """A byte range ``start .. end`` of a segment that held durable records, none of which verifies now."""
 
     start: int
     end: int
@@ -54,34 +54,34 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class SegmentView:
-    """One segment and what verifies of it."""
+    """The result of scanning one segment."""
 
     name: str
     number: int
     size_bytes: int
     header: SegmentHeader | None
-    """None when it is damaged: ``gaps`` says how."""
+    """None if the header is corrupt; ``gaps`` then has the reason."""
     end: int
-    """Where the last record that verifies ends."""
+    """The end offset of the last valid record."""
     records: int
     entries: int
     first_index: int
-    """Of the entries in it, also those that a later record drops; 0 without any."""
+    """The lowest entry index in the segment, including entries that were later dropped; 0 if it has none."""
     last_index: int
     gaps: tuple[Gap, ...]
     records_behind: int
-    """How many of ``records`` lie after the first gap."""
+    """The number of valid records after the first gap."""
     needed: bool
-    """False for what a compaction has given up already: nothing in it counts."""
+    """False if compaction has already made the segment obsolete."""
 
 
 @dataclass(frozen=True, slots=True)
 class OtherFile:
-    """A file that is no segment: a spare one, one in preparation, or one that nobody knows."""
+    """A file in the log directory that is not a live segment."""
 
     name: str
     kind: str
-    """spare, preparation, unknown"""
+    """One of "spare", "preparation" or "unknown"."""
     size_bytes: int
 
 
@@ -93,13 +93,13 @@ class LogView:
     segments: tuple[SegmentView, ...]
     others: tuple[OtherFile, ...]
     state: DiskState | None
-    """What a start would go on with; None when the log is damaged."""
+    """The state that a node would recover at startup, or None if the log is corrupt."""
     tail_bytes: int
-    """Behind the end: a write in progress, or one that was interrupted and never acknowledged. A start cuts it."""
+    """The size of the unacknowledged write, in progress or torn, at the end of the log. Startup truncates it."""
     damage: CorruptLogError | None
-    """Why a start would refuse the log."""
+    """The error with which startup would reject the log."""
     moving: bool
-    """It was written to while it was looked at."""
+    """Whether the log was written to during the scan."""
 
     @property
     def records(self) -> int:
@@ -107,30 +107,30 @@ class LogView:
 
 
 def look(directory: str, files: Files) -> LogView:
-    """Look at a log; all of it is read, one segment at a time.
+    """Scan a whole log, one segment at a time.
 
-    Raises OSError, and BusyLogError when segments keep vanishing while it is read.
+    Raises OSError, or BusyLogError if segments keep disappearing during the scan.
     """
     seen: LogView | None = None
     for _ in range(LOOKS_MAX):
         try:
             view = _look_once(directory, files)
         except FileNotFoundError:
-            files.listdir(directory)  # gone for good, or only a segment of it?
+            files.listdir(directory)  # raises if the whole directory is gone, not just a segment
             continue
         if view.damage is None or (seen is not None and _same(seen.damage, view.damage)):
             return view
         seen = view
-    raise BusyLogError(f"the log in {directory} changes faster than it can be looked at; try again")
+    raise BusyLogError(f"the log in {directory} changes too quickly to be inspected; try again")
 
 
 def records(
     directory: str, files: Files, low: int = 0, high: int | None = None
 ) -> Iterator[tuple[str, Record | Gap, bytes]]:
-    """(segment's file name, record, body) of every record that verifies, oldest first; a gap in its place.
+    """Yield (segment file name, record, body) for each valid record, oldest first, and a Gap for each corrupt range.
 
-    Segments that a compaction gave up are left out. With ``low`` or ``high`` only those entries. A segment that is
-    deleted meanwhile is passed over.
+    Segments that are obsolete after compaction, or deleted during the scan, are skipped. With ``low`` or ``high``, the
+    only records yielded are entries in that index range.
     """
     numbers = _numbers(files.listdir(directory))
     first_needed = _first_needed(directory, files, numbers)
@@ -169,7 +169,7 @@ def _within(record: Record, low: int, high: int | None) -> bool:
 
 
 def _header(content: bytes, number: int) -> SegmentHeader | None:
-    """Of segment ``number``, which begins with this, if it verifies."""
+    """Decode the header of segment ``number`` from the start of ``content``, or return None if it is corrupt."""
     try:
         return decode_segment_header(memoryview(content)[:DATA_START], segment_name(number), number)
     except CorruptLogError:
@@ -201,7 +201,7 @@ def _numbers(names: list[str]) -> list[int]:
 
 
 def _verdict(directory: str, files: Files) -> tuple[DiskState | None, CorruptLogError | None, int]:
-    """(state, why there is none, bytes after the end), as a start would find them."""
+    """Run recovery on an overlay and return (state, corruption error, bytes of torn tail)."""
     layer = OverlayFiles(files)
     try:
         found = recover(directory, layer, Spares(directory, layer, segment_bytes=0, preallocate=False))
@@ -213,7 +213,7 @@ def _verdict(directory: str, files: Files) -> tuple[DiskState | None, CorruptLog
 
 
 def _first_needed(directory: str, files: Files, numbers: list[int]) -> int:
-    """The oldest segment that counts: the newest one always knows, if it can be read; 0 if it cannot."""
+    """Return the oldest needed segment as recorded in the newest one, or 0 if the newest is unreadable."""
     if not numbers:
         return 0
     path = join(directory, segment_name(numbers[-1]))
@@ -265,8 +265,9 @@ def _segment(
 
 
 def _marker(content: bytes, number: int, header: SegmentHeader | None, following: SegmentHeader | None) -> int:
-    """What the records of segment ``number`` begin with. When its header is damaged, the first record tells, or the next
-    segment.
+    """Return the record marker of segment ``number``.
+
+    If the header is corrupt, take the marker from the first record, or derive it from the next segment's salt.
     """
     if header is not None:
         return header.marker
@@ -277,9 +278,9 @@ def _marker(content: bytes, number: int, header: SegmentHeader | None, following
 
 
 def _all_records(content: bytes, marker: int, following: SegmentHeader | None) -> tuple[list[Record], list[Gap]]:
-    """The records that verify, and the places between them where some were.
+    """Return a segment's valid records and the corrupt ranges between them.
 
-    ``following`` is the header of the next segment, which says where they have to end; None when there is none.
+    ``following`` is the next segment's header, which records where this segment ends, or None if there is none.
     """
     previous_end = following.previous_end if following is not None else None
     limit = len(content) if previous_end is None else min(previous_end, len(content))
@@ -304,7 +305,7 @@ def _more_is_proven(content: bytes, marker: int, end: int, previous_end: int | N
 
 
 def _next_record(content: bytes, view: memoryview, marker: int, start: int) -> list[Record]:
-    """The next record that verifies after ``start``, and all that follow it without a gap."""
+    """Return the next contiguous run of valid records after ``start``."""
     for offset in marker_offsets(content, marker, start):
         found: list[Record] = []
         at = offset
@@ -317,7 +318,7 @@ def _next_record(content: bytes, view: memoryview, marker: int, start: int) -> l
 
 
 def _undecodable(content: bytes, found: list[Record]) -> list[Gap]:
-    """Records whose checksum is right, and whose body is not what they declare."""
+    """Return a gap for each record whose checksum matches but whose body does not decode to the declared size."""
     view = memoryview(content)
     gaps = []
     for record in found:
@@ -327,7 +328,7 @@ def _undecodable(content: bytes, found: list[Record]) -> list[Gap]:
             gaps.append(Gap(record.offset, record.end, str(error)))
             continue
         if len(body) != record.raw_bytes:
-            gaps.append(Gap(record.offset, record.end, f"{record.raw_bytes} bytes declared, {len(body)} there"))
+            gaps.append(Gap(record.offset, record.end, f"{record.raw_bytes} bytes declared, {len(body)} found"))
     return gaps
 
 
@@ -342,7 +343,7 @@ def _other(directory: str, files: Files, name: str) -> OtherFile:
 
 
 def _moved(directory: str, files: Files, names: list[str], newest: SegmentView) -> bool:
-    """Whether segments came or went since, or a record now stands where the end was."""
+    """Return whether the directory listing changed, or a record was appended, since the scan began."""
     if files.listdir(directory) != names:
         return True
     if newest.header is None:
@@ -356,22 +357,22 @@ def _moved(directory: str, files: Files, names: list[str], newest: SegmentView) 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotView:
-    """One file of a snapshot directory, as far as it was read."""
+    """The result of inspecting one snapshot file."""
 
     path: str
     size_bytes: int
     complete: bool
-    """False while it is being written or received."""
+    """False while the snapshot is being written or received."""
     meta: SnapshotMeta | None
-    """None when the header is damaged, or not there yet."""
+    """None if the header is corrupt or not yet written."""
     content_bytes: int | None
-    """Before compression; None until all of it was read."""
+    """The uncompressed size, or None unless the whole file was read."""
     damage: str
-    """Where and why it does not verify; empty as far as it was read."""
+    """A description of the corruption, or empty if none was found in the part that was read."""
 
 
 def look_at_snapshots(directory: str, files: Files) -> list[SnapshotView]:
-    """Headers and sizes, oldest first; nothing after the header is read. Raises OSError."""
+    """Return the header and size of each snapshot, oldest first, without reading its content. Raises OSError."""
     found = []
     for name in files.listdir(directory):
         if name.endswith((SUFFIX, PART_SUFFIX)):
@@ -383,7 +384,7 @@ def look_at_snapshots(directory: str, files: Files) -> list[SnapshotView]:
 
 
 def look_at_snapshot(path: str, files: Files, *, everything: bool) -> SnapshotView:
-    """``everything``: all checksums are checked and the content is decompressed. Raises OSError."""
+    """Inspect one snapshot. With ``everything``, verify all checksums and decompress the content. Raises OSError."""
     file = files.open_read(path)
     complete = not path.endswith(PART_SUFFIX)
     meta: SnapshotMeta | None = None
@@ -406,5 +407,5 @@ def look_at_snapshot(path: str, files: Files, *, everything: bool) -> SnapshotVi
 
 
 def _is_stored_name(name: str) -> bool:
-    """Whether it is a name that a store gives, and not that of a copy."""
+    """Return whether ``name`` has the form that a snapshot store uses, unlike the name of a renamed copy."""
     return len(name) == len(snapshot_name(0, 0)) and name[20] == "-"

@@ -1,4 +1,4 @@
-"""Entries of the log that are on disk, read where the table of positions says that they lie."""
+"""Reads log entries from disk, using the position table to locate them."""
 
 from __future__ import annotations
 
@@ -12,21 +12,19 @@ from persistence.segment import Segment
 from persistence.writer import Entry
 
 READ_AHEAD_BYTES = 1 << 20
-"""Neighbouring entries that are read from disk together."""
+"""The maximum size of one read of adjacent entries."""
 
 
 class LogReader:
-    """For the owner of the log. Raises OSError, and CorruptLogError when the disk's copy is damaged."""
+    """Reads entries on the log owner's thread. Methods raise OSError, or CorruptLogError if an entry is corrupt."""
 
     def __init__(self, positions: Positions, segment_of: Callable[[int], Segment]) -> None:
-        """``segment_of`` gives an open segment by its number."""
+        """``segment_of`` maps a segment number to the open segment."""
         self._positions = positions
         self._segment_of = segment_of
 
     def run(self, index: int, count: int, bytes_max: int = sys.maxsize) -> list[Entry]:
-        """At least one, at most ``count`` entries from ``index`` on that lie together, and
-        hardly more than ``bytes_max``.
-        """
+        """Read 1 to ``count`` adjacent entries starting at ``index``, stopping once ``bytes_max`` is exceeded."""
         places = self._places(index, count, min(READ_AHEAD_BYTES, bytes_max))
         start = places.offsets[0]
         segment = self._segment_of(places.segment)
@@ -48,8 +46,8 @@ class LogReader:
         return found
 
     def beginning_with(self, mark: int, low: int, high: int) -> Iterator[Entry]:
-        """Those of the entries ``low .. high - 1`` whose payload begins with the byte ``mark``;
-        only they are verified.
+        """Yield the entries ``low .. high - 1`` whose payload starts with the byte ``mark``. Others are not
+        verified.
         """
         first = bytes([mark])
         while low < high:

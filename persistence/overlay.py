@@ -1,8 +1,7 @@
-"""A file system behind a layer that keeps every change to itself: what is below is only read.
+"""A copy-on-write file system overlay that keeps all changes in memory and only reads the underlying files.
 
-For looking at a directory with the code that would otherwise repair it: recovery of a log cuts its
-torn tail and opening a snapshot store deletes what was never finished. Here they do so in memory, for
-whoever looks through this layer.
+It lets inspection tools run code that would otherwise modify a directory: log recovery truncates a torn tail, and
+opening a snapshot store deletes unfinished files.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from persistence.files import Buffer, File, FileLock, Files, Space
 
 
 class _Content:
-    """A file: what is below, if it was there before, and what was written over it, oldest first."""
+    """A file's content: the underlying file, if any, plus the writes made over it, oldest first."""
 
     def __init__(self, below: File | None) -> None:
         self.below = below
@@ -36,7 +35,7 @@ class _Content:
     def read(self, length: int, offset: int) -> bytes:
         end = min(offset + length, self.size)
         if self.below is not None and not self._written and offset < end <= self._below_bytes:
-            # Whole segments are read so: the way below would copy each twice more.
+            # Fast path for reading whole segments. The general path would copy each segment twice more.
             return self.below.pread(end - offset, offset).ljust(end - offset, b"\0")
         found = bytearray(max(0, end - offset))
         if self.below is not None and offset < self._below_bytes:
@@ -50,7 +49,7 @@ class _Content:
 
 
 class OverlayFile:
-    """One open file of the layer. Syncs have nothing to do."""
+    """An open file of the overlay. Syncs do nothing."""
 
     def __init__(self, path: str, content: _Content) -> None:
         self._path = path
@@ -63,7 +62,7 @@ class OverlayFile:
     def append(self, data: Buffer) -> None:
         self.pwrite([data], self.size())
 
-    def pwrite(self, buffers: Sequence[Buffer], offset: int, *, sync: bool = False) -> None:  # noqa: ARG002 -- the port's
+    def pwrite(self, buffers: Sequence[Buffer], offset: int, *, sync: bool = False) -> None:  # noqa: ARG002 -- required by File
         self._content.write(b"".join(buffers), offset)
 
     def pread(self, length: int, offset: int) -> bytes:
@@ -78,7 +77,7 @@ class OverlayFile:
     def fdatasync(self) -> None:
         pass
 
-    def preallocate(self, size: int, give_up: Callable[[], bool]) -> bool:  # noqa: ARG002 -- the port's
+    def preallocate(self, size: int, give_up: Callable[[], bool]) -> bool:  # noqa: ARG002 -- required by File
         self._content.size = max(self._content.size, size)
         return True
 
@@ -86,22 +85,22 @@ class OverlayFile:
         self._content.size = max(self._content.size, size)
 
     def close(self) -> None:
-        """The content stays, for the next who opens the file."""
+        """Do nothing: the content stays available for the next open."""
 
 
 class OverlayFiles:
-    """Implements :class:`persistence.files.Files` over another one, which is never changed."""
+    """Implements :class:`persistence.files.Files` on top of another file system, which is never modified."""
 
     def __init__(self, below: Files) -> None:
         self._below = below
         self._contents: dict[str, _Content] = {}
         self._gone: set[str] = set()
-        """Names below that were removed or renamed here."""
+        """Underlying paths that were removed or renamed in the overlay."""
         self._directories: set[str] = set()
         self._opened: list[File] = []
 
     def close(self) -> None:
-        """Close what was opened below."""
+        """Close the underlying files."""
         for file in self._opened:
             file.close()
 
@@ -151,5 +150,5 @@ class OverlayFiles:
         return self._below.space(path)
 
     def lock(self, path: str, note: bytes) -> FileLock:
-        """The real one: who looks keeps others out."""
+        """Take the real lock, so that other processes stay out during the inspection."""
         return self._below.lock(path, note)

@@ -1,7 +1,4 @@
-"""The points of an archive that can be restored: which there are, and from which base each is reached.
-
-Also whether all of an archive verifies, and which of its files are not needed any more.
-"""
+"""Finds the restore points of an archive and the base backup for each. Also verifies and prunes archives."""
 
 from __future__ import annotations
 
@@ -19,13 +16,13 @@ from persistence.errors import (
 )
 from persistence.files import Files
 
-DAMAGED_BASE = "move it out of the archive, and the base before it, or entry 1, takes its place if there is one"
-"""What to do about one."""
+DAMAGED_BASE = "move it out of the archive; the previous base, or entry 1, is then used if there is one"
+"""The advice appended to the error about a corrupt base backup."""
 
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """From where to where a run can be restored. Stamps are ms since the Unix epoch."""
+    """The range of points to which a run can be restored. Timestamps are Unix milliseconds."""
 
     run: Run
     cluster_id: str
@@ -42,7 +39,7 @@ class Range:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """How to get to a point: load ``base`` (None: begin with nothing), then apply the entries of ``run`` after it."""
+    """The way to restore a point: load ``base`` (None: start empty), then apply the later entries of ``run``."""
 
     run: Run
     cluster_id: str
@@ -50,7 +47,7 @@ class Route:
 
 
 def ranges(path: str, files: Files) -> list[Range]:
-    """One for each run that has a point, oldest first. Raises ArchiveError, CorruptionError, OSError."""
+    """Return the range of each restorable run, oldest first. Raises ArchiveError, CorruptionError, OSError."""
     return [found for run in runs(path, files) if (found := _range(run, files)) is not None]
 
 
@@ -76,14 +73,14 @@ def _info(files: Files, path: str) -> BackupInfo:
 
 
 def route(path: str, files: Files, *, to_index: int | None = None, to_ms: int | None = None) -> Route:
-    """To entry ``to_index``, to the last entry stamped at or before ``to_ms``, or to the newest point there is.
+    """Plan a restore to entry ``to_index``, to the last entry at or before ``to_ms``, or to the newest point.
 
-    Where two runs have the point the newer one counts: its entries are those that the cluster went on with.
-    Raises ArchiveError that says what the archive has when it has not that.
+    If two runs contain the point, use the newer one, because the cluster continued with its entries. If none does,
+    raise an ArchiveError that lists the available ranges.
     """
     found = ranges(path, files)
     if not found:
-        raise ArchiveError(f"{path} holds no point to go back to: neither a base nor entry 1")
+        raise ArchiveError(f"{path} has no restore point: neither a base nor entry 1")
     _refuse_two_clusters(path, found)
     if to_index is None and to_ms is None:
         _refuse_lost_run(path, found, runs(path, files)[-1])
@@ -100,22 +97,22 @@ def _refuse_two_clusters(path: str, found: list[Range]) -> None:
     for one in found:
         if one.cluster_id != found[0].cluster_id:
             raise ArchiveError(
-                f"{path} holds two archives: run {found[0].run.number} is of cluster {found[0].cluster_id!r}, run {one.run.number} "
-                f"of {one.cluster_id!r}: keep them apart"
+                f"{path} holds two archives: run {found[0].run.number} belongs to cluster {found[0].cluster_id!r}, run {one.run.number} "
+                f"to {one.cluster_id!r}: keep them apart"
             )
 
 
 def _refuse_lost_run(path: str, found: list[Range], newest: Run) -> None:
-    """Its entries are newer than any point there is: nobody may take that for the newest there was."""
+    """Raise ArchiveError if the newest run has entries but no base: the latest restore point would be stale."""
     if newest.number > found[-1].run.number and newest.entries:
         raise ArchiveError(
-            f"run {newest.number} of {path} has entries {newest.entries[0].first} to {newest.last} and no base to begin with: say "
-            f"which point is wanted. It holds {'; '.join(map(str, found))}"
+            f"run {newest.number} of {path} has entries {newest.entries[0].first} to {newest.last} and no base: specify "
+            f"a restore point. The archive holds {'; '.join(map(str, found))}"
         )
 
 
 def _base(run: Run, files: Files, to_index: int | None, to_ms: int | None) -> BaseFile | None:
-    """The newest that is not after the point."""
+    """Return the newest base backup at or before the requested point."""
     for one in reversed(run.bases):
         if to_index is not None and one.index > to_index:
             continue
@@ -126,7 +123,7 @@ def _base(run: Run, files: Files, to_index: int | None, to_ms: int | None) -> Ba
 
 
 def verify(path: str, files: Files) -> Iterator[tuple[str, str]]:
-    """Read everything: (path, what is wrong) for each thing that is; nothing when the archive can be relied on."""
+    """Verify the whole archive, and yield (path, description) for each problem."""
     cluster_id = ""
     for run in runs(path, files):
         start = Place(0, 0)
@@ -138,7 +135,7 @@ def verify(path: str, files: Files) -> Iterator[tuple[str, str]]:
             else:
                 cluster_id = cluster_id or found
                 if found != cluster_id:
-                    yield base.path, f"it is of cluster {found!r}, not of {cluster_id!r}"
+                    yield base.path, f"it belongs to cluster {found!r}, not {cluster_id!r}"
         if run.bases and not (run.entries and run.entries[0].first == 1):
             start = Place(run.bases[0].index, run.bases[0].term)
         if run.entries:
@@ -147,7 +144,7 @@ def verify(path: str, files: Files) -> Iterator[tuple[str, str]]:
 
 
 def _cluster_of(run: Run, files: Files) -> str:
-    """By the first file of entries; empty when that is damaged."""
+    """Return the cluster id in the run's first entries file, or empty if that file is corrupt."""
     try:
         return header_of(files, run.entries[0].path).cluster_id
     except (CorruptionError, OSError):
@@ -172,17 +169,16 @@ def _verify_entries(run: Run, start: Place, cluster_id: str, files: Files) -> It
         terms = {base.index: base.term for base in run.bases}
         for entry in entries_after(files, run, start, cluster_id):
             if terms.get(entry.index, entry.term) != entry.term:
-                yield run.path, f"the base of entry {entry.index} is of another history than the entries"
+                yield run.path, f"the base of entry {entry.index} has a different term than the entry: the histories diverge"
     except (ArchiveError, CorruptionError, OSError) as error:
         yield run.path, str(error)
 
 
 def prune(path: str, files: Files, *, from_index: int | None = None, from_ms: int | None = None) -> list[str]:
-    """Delete what no point at or after ``from_index``, or stamped ``from_ms`` or later, needs.
+    """Delete the files not needed to restore points from ``from_index`` or ``from_ms`` on, and return their paths.
 
-    Deletes oldest first, so that a crash leaves an archive that begins later. Returns the paths; the newest base,
-    and what follows it, always stays. Raises CorruptionError when the base that everything would rest on does not
-    verify: then nothing is deleted.
+    Files are deleted oldest first, so a crash leaves a valid, shorter archive. The newest base backup and everything
+    after it are always kept. Raises CorruptionError, deleting nothing, if the oldest base backup to keep is corrupt.
     """
     found = ranges(path, files)
     _refuse_two_clusters(path, found)
@@ -203,5 +199,5 @@ def prune(path: str, files: Files, *, from_index: int | None = None, from_ms: in
             gone += [one.path for one in run.entries if one.last <= base.index]
     for one in gone:
         files.unlink(one)
-        files.fsync_dir(one.rpartition("/")[0])  # one by one: whatever a power cut leaves is a row without a gap
+        files.fsync_dir(one.rpartition("/")[0])  # sync each deletion, so that a power cut leaves no gap
     return gone

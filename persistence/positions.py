@@ -1,4 +1,4 @@
-"""Where each entry lies on disk. Written by whoever writes the log, read by its owner: every access holds ``lock``."""
+"""The table of each entry's position on disk. The log's writer and owner share it, so every access holds ``lock``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from persistence.records import HEADER_BYTES
 
 
 class Position(NamedTuple):
-    """One entry's place."""
+    """The location of one entry on disk."""
 
     segment: int
     offset: int
@@ -19,16 +19,16 @@ class Position(NamedTuple):
 
 
 class Places(NamedTuple):
-    """Entries that lie together in one segment, one after the other."""
+    """The locations of consecutive entries within one segment."""
 
     segment: int
     offsets: array[int]
     end: int
-    """Offset after the last of them."""
+    """The offset just past the last entry."""
 
 
 class Positions:
-    """A table of places for the entries ``first .. last`` of the log as it is on disk (24 bytes an entry)."""
+    """The locations and terms of the on-disk entries ``first .. last``, at 24 bytes per entry."""
 
     __slots__ = ("_offsets", "_segments", "_sizes", "_terms", "first", "lock", "sequence")
 
@@ -36,7 +36,7 @@ class Positions:
         self.lock = threading.Lock()
         self.first = 1
         self.sequence = 0
-        """Records that the table has seen; an entry is safe to forget elsewhere once it is among them."""
+        """The number of records reflected in the table. An entry among them may be evicted from the cache."""
         self._terms = array("Q")
         self._segments = array("I")
         self._offsets = array("Q")
@@ -47,11 +47,11 @@ class Positions:
 
     @property
     def last(self) -> int:
-        """0 when the table is empty."""
+        """The index of the last entry, or 0 if the table is empty."""
         return self.first + len(self._offsets) - 1 if self._offsets else 0
 
     def add(self, index: int, term: int, segment: int, offset: int, stored_bytes: int) -> None:
-        """``index`` is ``last + 1``, or anything when the table is empty."""
+        """Append an entry. ``index`` must be ``last + 1`` unless the table is empty."""
         if not self._offsets:
             self.first = index
         self._terms.append(term)
@@ -60,9 +60,9 @@ class Positions:
         self._sizes.append(stored_bytes)
 
     def extend(self, later: Positions) -> None:
-        """Add the entries that follow: ``later`` begins after the last one here, or either is empty."""
+        """Append the entries of ``later``, which must start at ``last + 1`` unless either table is empty."""
         if later and self:
-            assert later.first == self.last + 1  # who replays has refused gaps
+            assert later.first == self.last + 1  # recovery has already rejected gaps
         self.first = self.first if self else later.first
         self._terms += later._terms
         self._segments += later._segments
@@ -77,8 +77,8 @@ class Positions:
         return Position(self._segments[place], self._offsets[place], self._sizes[place])
 
     def places(self, index: int, count: int, bytes_max: int) -> Places:
-        """Of at least one and at most ``count`` entries from ``index`` on; the others begin
-        within ``bytes_max`` of the first.
+        """Locate 1 to ``count`` entries from ``index`` on that start within ``bytes_max`` of the first, in
+        one segment.
         """
         first = index - self.first
         segment, offset = self._segments[first], self._offsets[first]

@@ -1,4 +1,4 @@
-"""How whoever opens a log or a snapshot is told how far that is."""
+"""The progress callback used while opening a log or loading a snapshot."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 Progress: TypeAlias = Callable[[int, int], None]
-"""Called with (bytes read, bytes in all), many times a second. What it raises abandons the reading."""
+"""Called with (bytes read, total bytes) many times per second. An exception from the callback aborts the read."""
 
 
 def untold(_done: int, _total: int) -> None:
-    """A progress that is told to nobody."""
+    """Ignore a progress report. This is the default callback."""

@@ -1,6 +1,6 @@
-"""The log's records: bytes <-> values. Pure.
+"""Encoding and decoding of log records. No I/O.
 
-A record is a header of 40 bytes (little-endian) and a body::
+A record is a 40-byte little-endian header and a body::
 
     0  u32 marker     of the segment (see ``segment.marker_of``); also the seed of the checksum
     4  u32 crc32c     of bytes 8.. of the header and of the body as stored
@@ -8,17 +8,17 @@ A record is a header of 40 bytes (little-endian) and a body::
     12 u32 distance   bytes from the start of this record's sync round to this record
     16 u32 raw        bytes of the body once decompressed
     20 u8  kind       1 entry, 2 truncate, 3 hard state, 4 clear, 5 compact, 6 mark
-    21 u8  flags      1 body is an lz4 block, 2 the vote is given
+    21 u8  flags      1 body is an lz4 block, 2 a vote was cast
     22 u16 zero
     24 u64 term
     32 u64 index
 
-Two fields need a word. ``marker`` differs from segment to segment, so what an earlier use of a recycled file
-left behind never verifies. ``distance`` is what makes a torn tail distinguishable from damage: rounds are
-written one after the other, each synced before the next begins, so a record whose round starts at S proves
-that every byte before S was durable once. A bad record before S is damage; a bad record that no later round
-vouches for was never acknowledged, even when the disk kept some records after it (un-synced writes reach
-the disk in any order).
+``marker`` differs between segments, so stale records in a recycled file never verify.
+
+``distance`` distinguishes a torn tail from corruption. Each round (one group commit) is synced before the next begins,
+so a record whose round starts at offset S proves that every byte before S was durable. An invalid record before S is
+corruption. An invalid record with no later round after it was never acknowledged, even if some valid records follow it,
+because unsynced writes reach the disk in any order.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from persistence.files import Buffer
 HEADER_BYTES = 40
 FLAGS_AT = 21
 BODY_BYTES_MAX = 1 << 30
-"""Above the largest batch; a declared length beyond it is damage, whatever the checksum says."""
+"""Larger than any batch. A larger declared length means corruption, even if the checksum matches."""
 COMPRESSION_RATIO_MAX = 255
-"""What an lz4 block can expand to; a larger declared size is damage and is never allocated."""
+"""The maximum expansion of an lz4 block. A larger declared size means corruption and is never allocated."""
 
 ENTRY, TRUNCATE, HARD_STATE, CLEAR, COMPACT, MARK = 1, 2, 3, 4, 5, 6
 KIND_NAMES = {
@@ -56,14 +56,14 @@ _REST = Struct("<IIIBBHQQ")
 
 
 class HardState(NamedTuple):
-    """What Raft must not forget besides the log (Raft paper, figure 2: currentTerm and votedFor)."""
+    """Raft's persistent state besides the log (Raft paper, figure 2: currentTerm and votedFor)."""
 
     term: int = 0
     voted_for: str | None = None
 
 
 class Control(NamedTuple):
-    """A record other than an entry, on its way to the disk.
+    """A record other than an entry, waiting to be written.
 
     ========== ============================== ================================
     kind       term                           entry_index
@@ -84,7 +84,7 @@ class Control(NamedTuple):
 
 
 class Record(NamedTuple):
-    """A verified record and where it lies in its buffer."""
+    """A verified record and its offset in the buffer."""
 
     kind: int
     flags: int
@@ -94,7 +94,7 @@ class Record(NamedTuple):
     stored_bytes: int
     raw_bytes: int
     round_start: int
-    """Offset at which its sync round began: all before it was durable when this record was written."""
+    """The start offset of the record's sync round. All earlier bytes were durable when the record was written."""
 
     @property
     def end(self) -> int:
@@ -102,29 +102,29 @@ class Record(NamedTuple):
 
 
 def hard_state_control(state: HardState) -> Control:
-    """The record that says ``state``."""
+    """Build the control record that stores ``state``."""
     if state.voted_for is None:
         return Control(HARD_STATE, state.term, 0)
     return Control(HARD_STATE, state.term, 0, state.voted_for.encode(), FLAG_VOTED)
 
 
 def hard_state_of(record: Record, body: bytes) -> HardState:
-    """What a hard state record says."""
+    """Decode a hard state record."""
     return HardState(record.term, body.decode() if record.flags & FLAG_VOTED else None)
 
 
 def encode_header(
     marker: int, distance: int, kind: int, flags: int, term: int, index: int, stored: Buffer, raw_bytes: int
 ) -> bytes:
-    """The 40 bytes that go before ``stored``."""
+    """Encode the 40-byte header for the body ``stored``."""
     rest = _REST.pack(len(stored), distance, raw_bytes, kind, flags, 0, term, index)
     return _PREFIX.pack(marker, crc32c(stored, crc32c(rest, marker))) + rest
 
 
 def decode_at(buffer: memoryview, offset: int, marker: int, base: int = 0) -> Record | None:
-    """The record at ``offset``, or None when there is none that verifies.
+    """Return the record at ``offset``, or None if there is no valid record.
 
-    ``base`` is where the buffer begins in the file.
+    ``base`` is the file offset at which the buffer starts.
     """
     body_start = offset + HEADER_BYTES
     if body_start > len(buffer):
@@ -140,7 +140,7 @@ def decode_at(buffer: memoryview, offset: int, marker: int, base: int = 0) -> Re
 
 
 def body_of(buffer: memoryview, record: Record) -> bytes:
-    """The body, decompressed. Raises ValueError when it does not decompress to what the header says."""
+    """Return the decompressed body. Raises ValueError if it does not decompress to the declared size."""
     start = record.offset + HEADER_BYTES
     stored = buffer[start : start + record.stored_bytes]
     if not record.flags & FLAG_LZ4:
@@ -157,10 +157,10 @@ def body_of(buffer: memoryview, record: Record) -> bytes:
 
 
 class Compressor:
-    """lz4 for bodies where it pays.
+    """Compresses record bodies with lz4 when that saves enough space.
 
-    A body that does not shrink by an eighth is stored as it is, and the next few are not even tried:
-    what one writer stores tends to be alike.
+    A body that shrinks by less than an eighth is stored uncompressed, and the next few bodies are skipped because
+    consecutive payloads tend to be similar.
     """
 
     SKIPPED_AFTER_FAILURE = 15
@@ -170,7 +170,7 @@ class Compressor:
         self._skip = 0
 
     def compress(self, body: bytes) -> bytes | None:
-        """The lz4 block, or None when ``body`` is to be stored as it is."""
+        """Return the lz4 block, or None if ``body`` should be stored uncompressed."""
         if not self._bytes_min or len(body) < self._bytes_min:
             return None
         if self._skip:

@@ -1,16 +1,16 @@
-"""What a log directory holds after a crash, and what of it may be believed.
+"""Crash recovery of a log directory.
 
-The records are replayed in order, segment by segment. Three things can be wrong:
+Records are replayed in order, segment by segment. Recovery handles three anomalies:
 
-* the tail of the newest segment ends in something that is not a record, and no later sync round vouches for it:
-  it was never acknowledged, and is cut;
-* a record is bad although a later round, or a later segment, proves that it was durable once: that is damage, and
-  nothing may be served from this log (CorruptLogError);
-* older segments lie there that compaction had already given up: they are recycled.
+* Torn tail: the newest segment ends in invalid data, and no later sync round proves that the data was durable. It was
+  never acknowledged, so it is truncated.
+* Corruption: a record is invalid although a later round or segment proves that it was durable. The log must not be used
+  (CorruptLogError).
+* Leftover segments that compaction had already made obsolete. They are recycled.
 
-Before the recovered tail is believed it is written again. After a failed fsync the page cache may hold bytes that the
-disk does not (the kernel marks such pages clean), and a process that restarts would read them and find a
-further fsync succeed (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
+The recovered tail is rewritten before it is trusted. After a failed fsync the page cache may hold bytes that are not on
+disk, because the kernel marks such pages clean. A restarted process would read those bytes and see its next fsync
+succeed (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
 """
 
 from __future__ import annotations
@@ -50,32 +50,32 @@ from persistence.spares import Spares
 from persistence.writer import DiskState, begin_segment
 
 TOLD_EVERY = 4096
-"""Records between two reports of the progress."""
+"""The number of records between two progress reports."""
 
 
 @dataclass(slots=True)
 class Recovered:
-    """A log, ready to be continued."""
+    """A recovered log, ready for appends."""
 
     state: DiskState
     segments: list[Segment]
     positions: Positions
     cut_bytes: int = 0
-    """Length of the torn tail that was cut, up to the last trace of a record."""
+    """The length of the truncated torn tail, up to the last record marker in it."""
 
 
 def recover(directory: str, files: Files, spares: Spares, progress: Progress = untold, salt: int = 0) -> Recovered:
-    """Bring the log in ``directory`` (which exists) back. One without a salt gets a new segment that has this ``salt``.
+    """Recover the log in the existing ``directory``. A log without a salt gets a new segment with ``salt``.
 
     Raises CorruptLogError or OSError.
     """
     names = files.listdir(directory)
     numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
-    # In a new log numbers begin anew: a spare from an older one could hold records under the same number.
+    # A new log restarts its segment numbers, so a spare from an older log could hold records with a matching marker.
     spares.adopt(names, keep=bool(numbers))
     if not numbers:
-        # Not zero-filled: that takes a quarter of a second or, on a busy disk, many. The writer moves on to a
-        # prepared segment as soon as there is one.
+        # The first segment is not preallocated, which would take from 0.25 s to many seconds on a busy disk. The writer
+        # switches to a preallocated segment as soon as one is ready.
         state = DiskState(salt=salt)
         return Recovered(state, [begin_segment(spares, None, state)], Positions())
     recovered = _replay_all(directory, files, numbers, progress)
@@ -90,9 +90,9 @@ def recover(directory: str, files: Files, spares: Spares, progress: Progress = u
 
 
 def _replay_all(directory: str, files: Files, numbers: list[int], progress: Progress) -> Recovered:
-    """Replay the newest segment, which says how many of the older ones are needed, then these.
+    """Replay the newest segment to learn which older segments are needed, then replay those.
 
-    Holds the bytes of one at a time.
+    Only one segment is held in memory at a time.
     """
     newest, older = Replay(), Replay()
     sizes = {number: _size_of(directory, files, number) for number in numbers}
@@ -126,9 +126,9 @@ def _first_segment(directory: str, newest: Replay, numbers: list[int], tail: Tai
         raise CorruptLogError(segment.file.path, 0, f"it says that nothing before segment {first} is needed")
     missing = [number for number in range(first, segment.number) if number not in numbers]
     if missing and tail.traces:
-        # No torn write: a segment goes only when the record that gives it up is durable.
+        # This cannot be a torn write: a segment is deleted only after the record that obsoletes it is durable.
         reason = (
-            f"no valid record here; segment {missing[0]} is missing, and only this one could say that it is not needed"
+            f"no valid record here; segment {missing[0]} is missing, and only this record could have made it obsolete"
         )
         raise CorruptLogError(segment.file.path, segment.end, reason)
     if missing:
@@ -139,27 +139,28 @@ def _first_segment(directory: str, newest: Replay, numbers: list[int], tail: Tai
 
 @dataclass(slots=True)
 class Tail:
-    """How the newest segment ends."""
+    """The end of the newest segment: its last sync round and any torn data after it."""
 
     last_round: bytes
     """The records of the last sync round."""
     traces: list[int]
-    """Where after it something looks as if a record began."""
+    """The offsets after the last round at which a record marker appears."""
     size: int
 
     def settle(self, segment: Segment) -> int:
-        """Write the last round again, wipe what follows it, sync. Returns the number of bytes that were cut."""
+        """Rewrite the last round, zero any torn data after it, and sync. Return the number of bytes discarded."""
         file, end = segment.file, segment.end
         if self.last_round:
             file.pwrite([self.last_round], end - len(self.last_round))
         if self.traces:
-            # A later record that survived the tear would be taken for live once a new record ended where it begins.
+            # Otherwise a record that survived the torn write would become live again if a new record ended exactly
+            # where it starts.
             self._wipe(file, end)
         file.fdatasync()
         return self.cut_bytes(end)
 
     def cut_bytes(self, end: int) -> int:
-        """Length of what is cut after ``end``, up to the last trace."""
+        """Return the length of the torn data after ``end``, up to the last record marker."""
         return min(self.size, self.traces[-1] + HEADER_BYTES) - end if self.traces else 0
 
     def _wipe(self, file: File, start: int) -> None:
@@ -168,7 +169,7 @@ class Tail:
 
 
 class Content:
-    """One segment, read as a whole. Raises CorruptLogError when its header is damaged; its file stays open."""
+    """A segment read fully into memory, with its file left open. Raises CorruptLogError if the header is corrupt."""
 
     def __init__(self, directory: str, files: Files, number: int) -> None:
         path = join(directory, segment_name(number))
@@ -183,9 +184,9 @@ class Content:
         self._round_start = self.segment.end
 
     def records(self, expected_end: int | None) -> Iterator[Record]:
-        """All of them. ``expected_end`` is None for the newest, whose tail may be torn.
+        """Yield all records. ``expected_end`` is None for the newest segment, whose tail may be torn.
 
-        Raises CorruptLogError where a record is damaged that was durable once.
+        Raises CorruptLogError if a record that was durable is corrupt.
         """
         segment, content = self.segment, self.content
         limit = len(content) if expected_end is None else min(expected_end, len(content))
@@ -195,7 +196,7 @@ class Content:
         self._refuse_damage(expected_end)
 
     def tail(self) -> Tail:
-        """Of the newest segment, when :meth:`records` has come to its end."""
+        """Return the tail of the newest segment. Call this after :meth:`records` is exhausted."""
         end = self.segment.end
         traces = marker_offsets(self.content, self.segment.marker, end)
         return Tail(self.content[self._round_start : end], traces, len(self.content))
@@ -230,19 +231,19 @@ def _read_header(directory: str, files: Files, number: int) -> SegmentHeader:
 
 
 class Replay:
-    """Segments in order, applied to the state in the header of the first."""
+    """Replays segments in order, starting from the state in the first segment's header."""
 
     def __init__(self) -> None:
         self.state: DiskState
         self.segments: list[Segment] = []
         self._born: DiskState
-        """As the first header has it."""
+        """The state in the first segment's header."""
         self._positions = Positions()
         self._kept_to: int
-        """How far the log goes back to what it was then; the entries up to there lie in older segments."""
+        """The last index of the initial state that was not truncated since. Entries up to it are in older segments."""
 
     def segment(self, found: Content, expected_end: int | None, progress: Callable[[int], None]) -> None:
-        """The next one; ``expected_end`` is None for the newest, whose tail may be torn."""
+        """Replay the next segment. ``expected_end`` is None for the newest segment, whose tail may be torn."""
         is_first, born = not self.segments, _state_at_birth(found.header)
         self.segments.append(found.segment)
         if is_first:
@@ -292,12 +293,12 @@ class Replay:
             self._positions.compact_to(index)
 
     def close(self) -> None:
-        """Give up: close the files of the segments seen so far."""
+        """Close the files of the segments replayed so far, after a failure."""
         for segment in self.segments:
             segment.file.close()
 
     def following(self, older: Replay) -> Recovered:
-        """The log, once the segments before these were replayed as well, as far as they are needed."""
+        """Combine this replay with the replay of the ``older`` segments into the recovered log."""
         state, positions, last = self.state, self._positions, self.segments[-1]
         if older.segments:
             older._refuse_gap(self.segments[0], self._born)

@@ -1,12 +1,12 @@
-"""Space set aside for the moment at which the disk is full.
+"""Disk space held in reserve for when the disk fills up.
 
-A file of claimed blocks, ``DIR/reserve``. When the log would fail for want of space the file is deleted, and the
-log goes on in its place: enough to take deletions, a snapshot and the compaction of the log, which make room
-again. Whoever owns the directory claims it anew when there is space (:meth:`Reserve.make`), and is told what met
-a full disk (:attr:`Reserve.shortage`).
+The reserve is a preallocated file, ``DIR/reserve``. When a log write would fail for lack of space, the file is deleted
+and the write is retried. That leaves enough room to accept deletions, take a snapshot and compact the log, which frees
+space. The directory's owner recreates the reserve when possible (:meth:`Reserve.allocate`), and reads
+:attr:`Reserve.shortage` to learn which operation hit a full disk.
 
-Caveats. Other programs may take the space that was given back. A file system that copies on write may need blocks for
-what is overwritten, so that even a prepared segment can meet a full disk: that is what the reserve is for, too.
+Other programs may take the released space. On a copy-on-write file system even an overwrite needs new blocks, so a
+preallocated segment can still hit a full disk. The reserve covers that case too.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 def is_full(error: BaseException) -> bool:
-    """Whether ``error`` says that there is no space: on the disk, or in a quota."""
+    """Return whether ``error`` reports a full disk or an exhausted quota."""
     return isinstance(error, OSError) and error.errno in FULL
 
 
 class Reserve:
-    """Of one data directory. Safe to use from several threads; ``size_bytes`` 0 sets nothing aside."""
+    """The space reserve of one data directory. Thread-safe. A ``size_bytes`` of 0 disables it."""
 
     def __init__(self, directory: str, size_bytes: int, files: Files) -> None:
         self.size_bytes = size_bytes
         self.shortage = ""
-        """What last met a full disk; empty when nothing did since :meth:`make` succeeded."""
+        """The operation that last hit a full disk, or empty if none has since :meth:`allocate` succeeded."""
         self._path = join(directory, RESERVE)
         self._directory = directory
         self._files = files
@@ -52,29 +52,29 @@ class Reserve:
 
     @property
     def held(self) -> bool:
-        """Whether there is something to give back."""
+        """Whether the reserve file exists and can be released."""
         return self._held
 
     @property
     def held_bytes(self) -> int:
-        """How much; what an earlier life left may be a part, or of another size."""
+        """The size of the reserve file. A file left by an earlier process may differ from ``size_bytes``."""
         return self._held_bytes if self._held else 0
 
     @property
     def wanting(self) -> bool:
-        """Whether :meth:`make` has something to do, as far as this process knows."""
+        """Whether :meth:`allocate` should be called, as far as this process knows."""
         return bool(self.shortage) or self._spent or not self._made
 
     @property
     def spent(self) -> bool:
-        """It was given back and not made again: what is not needed at once must not take its place."""
+        """Whether the reserve was released and not yet recreated. Optional writes must not use the freed space."""
         return self._spent
 
     def make(self) -> bool:
-        """Claim the space, unless it is claimed. False when there is none, and then nothing is left behind.
+        """Allocate the reserve. Return False if space is short; no partial file is left behind.
 
-        After a shortage as much again must be there, for a moment: what a quota leaves is not known in another way.
-        May take long on a file system that cannot claim blocks without writing them. Raises OSError for anything else.
+        After a shortage, a probe file of the same size must also fit, because that is the only way to check a quota.
+        This may be slow on a file system that must write blocks to allocate them. Raises OSError for other errors.
         """
         with self._lock:
             if not self.size_bytes:
@@ -93,7 +93,7 @@ class Reserve:
             return True
 
     def _claim(self, path: str) -> bool:
-        """Make the file ``path`` as large as the reserve, or leave none."""
+        """Allocate a file of the reserve's size at ``path``. On failure, delete the file."""
         try:
             file = self._files.open(path, create=not self._files.exists(path))
             try:
@@ -117,7 +117,7 @@ class Reserve:
             self._held = False
 
     def helps(self, error: OSError, what: str) -> bool:
-        """``what`` met ``error``. If that was a full disk give the space back, and say whether to try again."""
+        """Release the reserve if the operation ``what`` failed on a full disk. Return whether to retry."""
         if not is_full(error):
             return False
         with self._lock:
@@ -128,6 +128,6 @@ class Reserve:
             return helps
 
     def note(self, error: OSError, what: str) -> None:
-        """``what`` can wait, and met ``error``."""
+        """Record a full-disk ``error`` of the optional operation ``what``, without releasing the reserve."""
         if is_full(error):
             self.shortage = f"{what}: {os.strerror(error.errno or 0)}"

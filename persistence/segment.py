@@ -1,8 +1,8 @@
-"""A segment: one file of the log, its header, and how its records are walked.
+"""Log segment files: their names, their header, and iteration over their records.
 
-A live segment is named by its number (20 digits, ``.wal``) and always has a valid header, because the header is
-synced before the file gets that name. The header takes a block of its own, which is never written again. It holds
-the state of the log at the segment's birth, so that nothing is lost when the segments before it are deleted.
+A live segment is named by its number (20 digits, ``.wal``). It always has a valid header, because the header is synced
+before the file gets that name. The header occupies its own block and is never rewritten. It stores the log's state at
+the segment's creation, so earlier segments can be deleted without losing that state.
 """
 
 from __future__ import annotations
@@ -32,24 +32,24 @@ _SALT = Struct("<Q")
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """The state of the log when the segment was begun."""
+    """The state of the log when the segment was created."""
 
     number: int
     first_segment: int
     """Oldest segment that was still part of the log."""
     previous_end: int
-    """Where the segment before this one ends, in bytes; 0 for the first of all."""
+    """The end offset of the previous segment, or 0 in the first segment."""
     first_index: int
     """0 when the log held no entry."""
     last_index: int
     last_term: int
     hard_state: HardState
     salt: int = 0
-    """Random, the same in all segments of a log; 0 in a log of version 1, which has none."""
+    """A random value shared by all segments of a log. 0 in format version 1, which has no salt."""
 
     @property
     def marker(self) -> int:
-        """What its records begin with."""
+        """The value that starts every record in the segment."""
         return marker_of(self.number, self.salt)
 
 
@@ -60,35 +60,35 @@ class Segment:
     number: int
     file: File
     marker: int
-    """What its records begin with."""
+    """The value that starts every record in the segment."""
     end: int = DATA_START
     index_max: int = 0
-    """Index of its last entry, 0 without one: never lower than that of any entry in it that is still alive."""
+    """The index of the last entry written, or 0. An upper bound on the index of every live entry in the segment."""
 
 
 def segment_name(number: int) -> str:
-    """The file name of live segment ``number``."""
+    """Return the file name of live segment ``number``."""
     return f"{number:020d}{SUFFIX}"
 
 
 def segment_number(name: str) -> int | None:
-    """The number in a live segment's file name, or None for any other name."""
+    """Return the number in a live segment's file name, or None for any other name."""
     stem = name.removesuffix(SUFFIX)
     return int(stem) if len(stem) == 20 and stem.isascii() and stem.isdigit() and name.endswith(SUFFIX) else None
 
 
 def marker_of(number: int, salt: int) -> int:
-    """What each record of segment ``number`` begins with: never 0, so that zeros are never a record.
+    """Return the value that starts every record of segment ``number``. It is never 0, so zeros are never a record.
 
-    No two segments of a log have the same, and who does not know the ``salt`` cannot make a record: a value with one in it
-    would, torn by a crash, pass for the proof that something before it was durable.
+    Each segment of a log has a different marker, and a client cannot forge a record without knowing ``salt``. Otherwise
+    a record embedded in a stored value could, after a torn write, appear to prove that earlier bytes were durable.
     """
     salted = _SALT.pack(salt) if salt else b""
     return crc32c(number.to_bytes(8, "little") + salted, 0x5EED) or 1
 
 
 def encode_segment_header(header: SegmentHeader) -> bytes:
-    """A whole block of ``DATA_START`` bytes."""
+    """Encode the header as a full block of ``DATA_START`` bytes."""
     state = header.hard_state
     vote = b"" if state.voted_for is None else state.voted_for.encode()
     rest = _FIELDS.pack(
@@ -108,7 +108,7 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
 
 
 def decode_segment_header(block: Buffer, path: str, number: int) -> SegmentHeader:
-    """Raises CorruptLogError when it is damaged, of an unknown version, or of another segment."""
+    """Decode a header. Raises CorruptLogError if it is corrupt, has an unknown version, or is another segment's."""
     if len(block) < DATA_START:
         raise CorruptLogError(path, 0, "the file is shorter than a segment header")
     magic, crc, version, length = _PREFIX.unpack_from(block)
@@ -136,9 +136,9 @@ def decode_segment_header(block: Buffer, path: str, number: int) -> SegmentHeade
 
 
 def walk(content: memoryview, marker: int) -> Iterator[Record]:
-    """All records from the first on, up to the first thing that is not a record.
+    """Yield records from the start of the segment until the first invalid one.
 
-    One at a time: there may be a million.
+    This is a generator because a segment may hold a million records.
     """
     offset = DATA_START
     while (record := decode_at(content, offset, marker)) is not None:
@@ -147,7 +147,7 @@ def walk(content: memoryview, marker: int) -> Iterator[Record]:
 
 
 def find_proof_of_damage(content: bytes, marker: int, end: int) -> Record | None:
-    """A valid record after ``end`` whose round began after ``end``: what lies at ``end`` was durable once."""
+    """Find a valid record whose round began after ``end``, which proves that the bytes at ``end`` were durable."""
     view = memoryview(content)
     for offset in marker_offsets(content, marker, end):
         record = decode_at(view, offset, marker)
@@ -157,7 +157,7 @@ def find_proof_of_damage(content: bytes, marker: int, end: int) -> Record | None
 
 
 def marker_offsets(content: bytes, marker: int, start: int) -> list[int]:
-    """Where the marker's four bytes occur at or after ``start``."""
+    """Return the offsets at or after ``start`` where the marker's four bytes occur."""
     pattern = marker.to_bytes(4, "little")
     offsets = []
     offset = content.find(pattern, start)

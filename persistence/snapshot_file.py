@@ -1,4 +1,4 @@
-"""The file of a snapshot: its layout, its name, and how it is read.
+"""The snapshot file format: layout, naming and reading.
 
 The layout, little-endian::
 
@@ -7,10 +7,10 @@ The layout, little-endian::
     chunk   u32 stored bytes (never 0), u32 running checksum; that many bytes of one zstd stream
     footer  u32 0, u32 running checksum; u64 content bytes, u32 crc32c of the content, u32 chunks
 
-The running checksum is the CRC32C of the header's checksum, of the chunk bodies so far and (in the footer)
-of the footer's last 16 bytes: each chunk is checked as it is read, and the last value covers everything.
-The last 20 bytes of a file (two checksums, two counts) are its **seal**: with its size, what it is told apart by from
-another file of the same snapshot.
+The running checksum is the CRC32C of the header's checksum, the chunk bodies so far and (in the footer) the footer's
+last 16 bytes. Each chunk is therefore checked as it is read, and the final value covers the whole file.
+The last 20 bytes of a file (two checksums, two counts) are its **seal**. The seal and the file size distinguish
+different files of the same snapshot.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ PART_SUFFIX = ".part"
 CHUNK_BYTES = 256 << 10
 """Compressed bytes in a chunk, except the last."""
 CHUNK_BYTES_MAX = 4 << 20
-"""A declared chunk above it is damage, and is never allocated."""
+"""A larger declared chunk size means corruption and is never allocated."""
 EXTRA_BYTES_MAX = 1 << 30
 WINDOW_BYTES_MAX = 128 << 20
-"""Memory that decompression may use; more than any compression level here asks for."""
+"""The memory limit for decompression, above what any compression level used here needs."""
 
 PREFIX = Struct("<8sIII")
 _META = Struct("<QQ")
@@ -51,7 +51,7 @@ PART_NAME = re.compile(r"incoming-(\d{20}-\d{20})-\d+-[0-9a-f]{40}\.part", re.AS
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMeta:
-    """What a snapshot stands for: the state after entry ``index`` of ``term``; ``extra`` is the owner's."""
+    """Identifies a snapshot: the state after entry ``index`` of ``term``. ``extra`` is opaque caller data."""
 
     index: int
     term: int
@@ -63,12 +63,12 @@ class SnapshotInfo:
     """A complete snapshot in the store."""
 
     name: str
-    """File name, which is also its name on the way to a follower."""
+    """The file name, also used to identify the snapshot in a transfer to a follower."""
     meta: SnapshotMeta
     size_bytes: int
     """Size of the file."""
     content_bytes: int
-    """Size of what was written into it, before compression."""
+    """The uncompressed size of the content."""
     seal: bytes
     """The last SEAL_BYTES of the file."""
 
@@ -82,25 +82,24 @@ class SnapshotInfo:
 
 
 def order(name: str) -> tuple[int, int]:
-    """(index, term) of the snapshot that a file is, or is a part of."""
+    """Return the (index, term) in the name of a complete or partial snapshot file."""
     index, term = name.removeprefix(PART_PREFIX).removesuffix(SUFFIX).split("-")[:2]
     return int(index), int(term)
 
 
 def snapshot_name(index: int, term: int) -> str:
-    """File names sort as (index, term) do."""
+    """Return a snapshot's file name. Names sort in (index, term) order."""
     return f"{index:020d}-{term:020d}{SUFFIX}"
 
 
 def encode_header(meta: SnapshotMeta) -> bytes:
-    """What a file begins with."""
     rest = _META.pack(meta.index, meta.term) + meta.extra
     checked = Struct("<II").pack(FORMAT_VERSION, len(rest)) + rest
     return MAGIC + crc32c(checked).to_bytes(4, "little") + checked
 
 
 class Reader:
-    """Walks a snapshot file: header, chunk bodies, footer; each verified before it is handed on."""
+    """Reads a snapshot file's header, chunks and footer, verifying each before returning it."""
 
     def __init__(self, file: Readable) -> None:
         self._file = file
@@ -109,14 +108,14 @@ class Reader:
         self._running = 0
         self.meta = self._read_header()
         self.content_bytes = -1
-        """Known once the footer was read, as the next two."""
+        """Set when the footer is read, as are ``seal`` and ``content_crc``."""
         self.seal = b""
         self.content_crc = 0
         self._chunks = 0
         self._at_end = False
 
     def read(self, _size: int = -1) -> bytes:
-        """The next chunk's body, b"" after the last: the file-like face that the decompressor reads from."""
+        """Return the next chunk's body, or b"" after the last. The decompressor calls this as a file's ``read``."""
         if self._at_end:
             return b""
         stored, expected = CHUNK.unpack(self._take(CHUNK.size))
@@ -134,7 +133,7 @@ class Reader:
         return body
 
     def refuse_other_name(self, name: str) -> None:
-        """Raises CorruptSnapshotError when it is not what its file is called."""
+        """Raise CorruptSnapshotError unless ``name`` matches the snapshot's index and term."""
         if snapshot_name(self.meta.index, self.meta.term) != name:
             raise self.damage(f"it holds the snapshot of index {self.meta.index}, term {self.meta.term}")
 
@@ -172,7 +171,7 @@ class Reader:
         self.content_bytes, self.content_crc, chunks = FOOTER.unpack(footer)
         self.seal = expected.to_bytes(4, "little") + footer
         if chunks != self._chunks or self.offset != self.size:
-            raise self.damage("there is more, or less, in the file than its footer says")
+            raise self.damage("the file's length does not match its footer")
         self._at_end = True
 
 
@@ -190,31 +189,31 @@ def inspect(files: Files, path: str, name: str) -> SnapshotInfo:
 
 
 class SnapshotContent:
-    """The snapshot in an open file, wherever that is: its ``meta`` at once, its content by iterating (once).
+    """Reads a snapshot from an open file. ``meta`` is available at once; iterating (only once) yields the content.
 
-    Reads forward only, each byte once. Every piece is verified before it is handed on as far as its own chunk goes;
-    what covers the whole is checked after the last one, so nothing may be relied on before the iteration has ended.
-    Raises CorruptSnapshotError, also when it is made.
+    The file is read sequentially, each byte once. Each chunk is verified before its content is yielded, but the
+    whole-file checksums are checked last, so the content must not be trusted until the iteration ends. Both the
+    constructor and the iteration raise CorruptSnapshotError.
     """
 
     def __init__(self, file: Readable, progress: Progress = untold, bytes_max: int | None = None) -> None:
-        """``bytes_max`` bounds the content for whoever keeps it, see :func:`declared_bytes`;
-        None for whoever lets it pass.
+        """``bytes_max`` limits the content size (see :func:`declared_bytes`). Pass None if the content is not
+        retained.
         """
         self._reader = Reader(file)
         self._progress = progress
         self._bytes_max = bytes_max
         self.meta = self._reader.meta
         self.content_bytes = 0
-        """Handed out so far."""
+        """The number of bytes yielded so far."""
 
     @property
     def seal(self) -> bytes:
-        """Of the file; known after the last piece."""
+        """The file's seal, available once the iteration has ended."""
         return self._reader.seal
 
     def refuse_other_name(self, name: str) -> None:
-        """Raises CorruptSnapshotError when the file is called otherwise than the snapshot in it."""
+        """Raise CorruptSnapshotError unless ``name`` matches the snapshot's index and term."""
         self._reader.refuse_other_name(name)
 
     def __iter__(self) -> Iterator[bytes]:
@@ -238,20 +237,18 @@ class SnapshotContent:
 
     def _refuse_excess(self) -> None:
         while self._reader.read():
-            pass  # a file that is cut off, or damaged further on, is told of as such
-        raise self._reader.damage(f"more comes out of it than the {self._bytes_max} bytes of content that it declares")
+            pass  # report truncation or later corruption in preference to the excess size
+        raise self._reader.damage(f"it decompresses to more than the {self._bytes_max} bytes of content that it declares")
 
 
 def declared_bytes(file: Readable) -> int:
-    """How much content the end of a complete file declares: a bound for memory, before its
-    checksum can be known to match.
-    """
+    """Return the content size declared in the footer. The value is unverified and serves only as a memory limit."""
     end = file.pread(FOOTER.size, max(0, file.size() - FOOTER.size))
     return int(FOOTER.unpack(end)[0]) if len(end) == FOOTER.size else 0
 
 
 def read_content(files: Files, path: str) -> Iterator[bytes]:
-    """The content of the file at ``path``, as :class:`SnapshotContent` gives it."""
+    """Yield the verified content of the snapshot at ``path``."""
     file = files.open_read(path)
     try:
         yield from SnapshotContent(file, bytes_max=declared_bytes(file))

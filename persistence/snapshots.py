@@ -1,11 +1,11 @@
-"""The snapshots of a directory: one compressed, checksummed file each, complete or not there at all.
+"""The snapshot store: a directory with one compressed, checksummed file per snapshot.
 
-A file is written beside (``.part``), synced, renamed and the directory synced, so a name that ends in ``.snap`` is
-always a complete file; what the disk does to it later is found by its checksums (:mod:`persistence.snapshot_file`).
+A snapshot is written to a ``.part`` file, synced and renamed, and then the directory is synced. A ``.snap`` file is
+therefore always complete. Checksums detect later corruption (:mod:`persistence.snapshot_file`).
 
-A snapshot that repairs a wrong state replaces the others (:meth:`SnapshotStore.replace`). It is first renamed to
-``NAME.replacing``, which is the commit point; then the old ones move to ``replaced/``; then it gets its name. Opening
-the store finishes what a crash interrupted, so a replaced snapshot never serves as a fallback.
+A snapshot that repairs a diverged state replaces the others (:meth:`SnapshotStore.replace`). It is first renamed to
+``NAME.replacing``, which is the commit point. Then the old snapshots move to ``replaced/``, and the new one gets its
+final name. Opening the store completes an interrupted replacement, so a replaced snapshot is never a fallback.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ REPLACING_SUFFIX = ".replacing"
 REPLACED = "replaced"
 """Subdirectory with the snapshots that state repairs replaced."""
 REPLACED_MAX = 4
-"""Files kept there, the newest: normally those of the last two repairs."""
+"""The number of newest files kept in ``replaced/``, normally those of the last two repairs."""
 
 
 class SnapshotWriter:
@@ -81,7 +81,7 @@ class SnapshotWriter:
         self._put(header)
 
     def write(self, chunk: Buffer) -> None:
-        """Add content; any size, any number of times. Raises OSError, after which only abort() is of use."""
+        """Append content of any size. Raises OSError, after which the caller can only abort()."""
         view = memoryview(chunk)
         for start in range(0, len(view), INPUT_SLICE_BYTES):
             piece = view[start : start + INPUT_SLICE_BYTES]
@@ -92,7 +92,7 @@ class SnapshotWriter:
         self._content_bytes += len(view)
 
     def commit(self) -> SnapshotInfo:
-        """Make it durable and visible; snapshots beyond the store's ``keep`` are deleted."""
+        """Sync and publish the snapshot, and delete snapshots beyond the store's ``keep``."""
         self._buffer += self._compressor.flush()
         self._put_chunks(everything=True)
         footer = FOOTER.pack(self._content_bytes, self._content_crc, self._chunks)
@@ -107,7 +107,7 @@ class SnapshotWriter:
         return info
 
     def abort(self) -> None:
-        """Leave no trace. Idempotent; does nothing after commit()."""
+        """Delete the partial file. Idempotent; does nothing after commit()."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -139,7 +139,7 @@ class SnapshotStore:
     def __init__(
         self, directory: str, files: Files | None = None, keep: int = 2, reserve: Reserve | None = None
     ) -> None:
-        """``reserve`` is given for a snapshot of another node that does not fit otherwise."""
+        """``reserve`` is released if a snapshot from another node would not fit otherwise."""
         if keep < 1:
             raise ValueError(f"keep must be at least 1, not {keep}")
         self.directory = directory
@@ -148,7 +148,7 @@ class SnapshotStore:
         self.damaged: dict[str, str] = {}
         """Snapshots that newest() had to skip: file name and reason."""
         self.unknown: UnknownVersionError | None = None
-        """Why it skipped one that is not damaged, but of a format version that this program does not read."""
+        """The error for a skipped snapshot that is intact but has an unsupported format version."""
         self._keep = keep
         self._verified: dict[str, SnapshotInfo] = {}
         self.files.make_dir(directory)
@@ -158,8 +158,7 @@ class SnapshotStore:
         for name in self.files.listdir(directory):
             if name.endswith(PART_SUFFIX) and name not in useful:
                 self.files.unlink(join(directory, name))
-        # A process that was killed right after a rename left a snapshot that is seen, and not yet durable under its
-        # name.
+        # A process killed right after a rename may have left a snapshot whose name is visible but not yet durable.
         self.files.fsync_dir(directory)
 
     def begin(self, meta: SnapshotMeta, level: int = 3) -> SnapshotWriter:
@@ -169,13 +168,13 @@ class SnapshotStore:
         return SnapshotWriter(self, meta, level)
 
     def newest(self) -> SnapshotInfo | None:
-        """The newest snapshot whose checksums match, None when there is none; the rest goes to ``damaged``.
+        """Return the newest snapshot whose checksums match, or None. Skipped snapshots are recorded in ``damaged``.
 
-        Reads a file once, and remembers the verdict.
+        A snapshot that has verified once is not read again.
         """
         for name in self._names():
             info = self._verified.get(name)
-            if info is not None and info.size_bytes == self._size_of(name):  # a child may have written it anew
+            if info is not None and info.size_bytes == self._size_of(name):  # a forked child may have rewritten it
                 return info
             try:
                 info = inspect(self.files, join(self.directory, name), name)
@@ -188,12 +187,13 @@ class SnapshotStore:
         return None
 
     def load_newest(self, load: Callable[[Iterable[bytes]], None], progress: Progress = untold) -> SnapshotInfo | None:
-        """Give ``load`` the content of the newest snapshot, and say which one it was: :meth:`newest` and :meth:`read`
-        in one, so that a large file is read once. What that snapshot makes useless is deleted: a process that ended
-        right after :meth:`publish` had renamed its file left one more than ``keep``.
+        """Pass the newest valid snapshot's content to ``load``, and return that snapshot's info.
 
-        ``load`` is called again with an older one when its argument raises CorruptSnapshotError, so it must change
-        nothing before that has ended. What else it raises leaves here.
+        This combines :meth:`newest` and :meth:`read` so that a large file is read only once. It also prunes old
+        snapshots, because a crash in :meth:`publish` can leave one more than ``keep``.
+
+        If the content raises CorruptSnapshotError, ``load`` is called again with an older snapshot, so it must have no
+        side effects until the iteration ends. Its other exceptions propagate.
         """
         for name in self._names():
             file = self.files.open_read(join(self.directory, name))
@@ -217,9 +217,9 @@ class SnapshotStore:
         return None
 
     def adopt(self, meta: SnapshotMeta) -> SnapshotInfo | None:
-        """The snapshot of ``meta`` that another process (a forked child) has just written and synced here.
+        """Register the snapshot of ``meta`` that a forked child has just written and synced in this directory.
 
-        Trusted as if this process had written it: it is not read again. None when there is no such file.
+        The file is trusted without being read again. Return None if it does not exist.
         """
         name = snapshot_name(meta.index, meta.term)
         try:
@@ -237,19 +237,21 @@ class SnapshotStore:
         return info
 
     def discard(self, meta: SnapshotMeta) -> None:
-        """Delete what a process that failed or was killed left of the snapshot of ``meta``."""
+        """Delete the partial file that a failed or killed process left for the snapshot of ``meta``."""
         part = join(self.directory, snapshot_name(meta.index, meta.term) + PART_SUFFIX)
         if self.files.exists(part):
             self.files.unlink(part)
 
     def read(self, info: SnapshotInfo) -> Iterator[bytes]:
-        """The content, in pieces, verified as it goes. Raises CorruptSnapshotError, at the latest after the last
-        piece: nothing that was read may be used before the iterator has ended.
+        """Yield the snapshot's content, verifying it along the way.
+
+        CorruptSnapshotError may be raised after the last piece, so the content must not be used until the iteration
+        ends.
         """
         return read_content(self.files, join(self.directory, info.name))
 
     def raw(self, info: SnapshotInfo, offset: int, length: int) -> bytes:
-        """Bytes of the file itself, for sending to a follower. Raises SnapshotError when it was deleted meanwhile."""
+        """Read raw file bytes to send to a follower. Raises SnapshotError if the snapshot has been deleted."""
         file = self.open(info)
         try:
             return file.pread(max(0, min(length, info.size_bytes - offset)), offset)
@@ -257,9 +259,9 @@ class SnapshotStore:
             file.close()
 
     def open(self, info: SnapshotInfo) -> File:
-        """The file itself, which stays whole for as long as it is open, whatever is deleted meanwhile.
+        """Open the snapshot's file, which stays readable even if the snapshot is deleted later.
 
-        Raises SnapshotError when it was deleted already.
+        Raises SnapshotError if it was already deleted.
         """
         try:
             return self.files.open_read(join(self.directory, info.name))
@@ -267,22 +269,22 @@ class SnapshotStore:
             raise SnapshotError(f"snapshot {info.name} was replaced by a newer one") from None
 
     def receive(self, name: str, total_bytes: int, seal: bytes) -> IncomingSnapshot:
-        """Take the file of ``total_bytes`` and ``seal`` from another node, or go on with the part of it that is here.
+        """Start or resume receiving the snapshot file identified by ``name``, ``total_bytes`` and ``seal``.
 
-        A part of any other file is deleted. The arguments come from the network and are checked. Raises OSError, and
-        SnapshotError for what no snapshot can be.
+        Partial files of other transfers are deleted. The arguments come from the network: raises SnapshotError if they
+        are invalid. Raises OSError.
         """
         if NAME.fullmatch(name) is None or len(seal) != SEAL_BYTES:
-            raise SnapshotError(f"{name!r} with a seal of {len(seal)} bytes is no name of a snapshot")
+            raise SnapshotError(f"{name!r} with a seal of {len(seal)} bytes is not a valid snapshot name")
         return IncomingSnapshot(self, name, total_bytes, seal)
 
     def parts(self) -> list[str]:
-        """Parts of files from other nodes, the newest last."""
+        """Return the names of partially received snapshots, newest last."""
         return sorted(name for name in self.files.listdir(self.directory) if PART_NAME.fullmatch(name))
 
     def remove_part(self, name: str) -> None:
-        """Delete a file of :meth:`parts`, if it is there."""
-        with suppress(FileNotFoundError):  # a forked child deletes what its snapshot makes useless, too
+        """Delete a partially received snapshot, if it exists."""
+        with suppress(FileNotFoundError):  # a forked child also deletes obsolete partial files
             self.files.unlink(join(self.directory, name))
 
     def _skip(self, name: str, error: CorruptSnapshotError) -> None:
@@ -291,7 +293,7 @@ class SnapshotStore:
             self.unknown = error
 
     def publish(self, path: str, info: SnapshotInfo) -> None:
-        """Give the complete and synced file at ``path`` its name, and delete what it makes useless."""
+        """Rename the complete, synced file at ``path`` to its final name, and delete the files that it obsoletes."""
         self.files.rename(path, join(self.directory, info.name))
         self.files.fsync_dir(self.directory)
         self._verified[info.name] = info
@@ -302,7 +304,7 @@ class SnapshotStore:
                 self.remove_part(part)
 
     def replace(self, path: str, info: SnapshotInfo) -> None:
-        """:meth:`publish`, and move the snapshots that are not newer to :attr:`replaced_path`. Raises OSError."""
+        """Publish a snapshot and move all snapshots that are not newer to :attr:`replaced_path`. Raises OSError."""
         self.files.rename(path, join(self.directory, info.name + REPLACING_SUFFIX))
         self._finish_replacing()
         self._verified[info.name] = info
@@ -318,7 +320,7 @@ class SnapshotStore:
             name = marked.removesuffix(REPLACING_SUFFIX)
             if name == marked or not NAME.fullmatch(name):
                 continue
-            files.fsync_dir(self.directory)  # the replacement is durable before anything leaves
+            files.fsync_dir(self.directory)  # the replacement must be durable before any snapshot is moved
             files.make_dir(aside)
             for old in self._names():
                 if old <= name:
@@ -333,7 +335,7 @@ class SnapshotStore:
             files.fsync_dir(self.directory)
 
     def _prune(self) -> None:
-        """Delete what is older than the newest ``keep`` that are not known to be damaged."""
+        """Delete snapshots older than the newest ``keep`` that are not known to be corrupt."""
         kept = 0
         for name in self._names():
             if kept >= self._keep:
@@ -351,5 +353,5 @@ class SnapshotStore:
             file.close()
 
     def _names(self) -> list[str]:
-        """Newest first."""
+        """Return the snapshot file names, newest first."""
         return sorted((name for name in self.files.listdir(self.directory) if NAME.fullmatch(name)), reverse=True)

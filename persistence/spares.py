@@ -1,8 +1,8 @@
-"""Files that wait to become segments: zero-filled beforehand, or segments that are no longer needed.
+"""The pool of spare files for new segments: preallocated with zeros, or recycled from obsolete segments.
 
-A file in preparation is named ``.prep`` and is worth nothing after a restart; a ready one is named ``.spare``.
-Turning it into a segment is: header, sync, rename, sync of the directory. A segment under its live name has
-therefore always a durable header.
+A file being preallocated is named ``.prep`` and is deleted after a restart. A ready file is named ``.spare``. A spare
+becomes a segment in four steps: write the header, sync, rename, sync the directory. A file with a segment name
+therefore always has a durable header.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from persistence.segment import Segment, SegmentHeader, encode_segment_header, s
 READY_SUFFIX = ".spare"
 PREPARATION_SUFFIX = ".prep"
 SPARES_MAX = 2
-"""Ready files kept; a segment that is dropped when there are as many is deleted."""
+"""The maximum number of ready files. Further obsolete segments are deleted instead of recycled."""
 
 
 class Spares:
-    """The ready files of one log directory. Safe to use from the writing and the preparing thread at once."""
+    """The spare files of one log directory. The writer and preallocator threads may use it concurrently."""
 
     def __init__(
         self, directory: str, files: Files, segment_bytes: int, preallocate: bool, reserve: Reserve | None = None
@@ -36,7 +36,9 @@ class Spares:
         self._counter = 0
 
     def adopt(self, names: list[str], *, keep: bool) -> None:
-        """Take over what an earlier run left: if ``keep``, ready files of the right size; the rest is deleted."""
+        """Reuse an earlier process's ready files if ``keep`` is set and their size is right. Delete the other
+        spares.
+        """
         for name in names:
             path = join(self._directory, name)
             if name.endswith(PREPARATION_SUFFIX):
@@ -56,25 +58,25 @@ class Spares:
 
     @property
     def wanted(self) -> bool:
-        """Whether preparing one now saves work later."""
+        """Whether a new spare should be preallocated now."""
         return self._preallocate and not self._ready and not self.reserve.spent
 
     @property
     def ready(self) -> bool:
-        """Whether a prepared file waits."""
+        """Whether a spare file is available."""
         return bool(self._ready)
 
     def prepare(self, give_up: Callable[[], bool] = lambda: False) -> None:
-        """Make a ready file, zero-filled. Slow (a segment is written); raises OSError on a full disk.
+        """Preallocate a zero-filled spare. This is slow, and raises OSError on a full disk.
 
-        When ``give_up`` says so it stops, and leaves nothing.
+        If ``cancelled`` returns True, stop and delete the partial file.
         """
         path = self._new_path(PREPARATION_SUFFIX)
         file = self._files.open(path, create=True)
         try:
             complete = file.preallocate(self._segment_bytes, give_up)
         except OSError:
-            self._files.unlink(path)  # on a full disk its part of the space is missing elsewhere
+            self._files.unlink(path)  # on a full disk, other writes need this space
             raise
         finally:
             file.close()
@@ -87,9 +89,9 @@ class Spares:
             self._ready.append(ready)
 
     def become_segment(self, header: SegmentHeader) -> Segment:
-        """A new live segment, durable under its name. Takes a ready file, or an empty one if there is none.
+        """Durably create a live segment from a spare file, or from an empty file if there is no spare.
 
-        On a full disk the reserve is given for it: what was begun before held nothing that counts.
+        On a full disk, release the reserve and retry. The failed attempt held no records.
         """
         try:
             return self._become_segment(header)
@@ -118,7 +120,7 @@ class Spares:
         return Segment(header.number, self._files.open(live), header.marker)
 
     def retire(self, file: File) -> None:
-        """Recycle or delete a segment's file that the log, durably, does not need any more."""
+        """Recycle or delete the file of a segment whose removal from the log is durable."""
         path = file.path
         size = file.size()
         file.close()

@@ -1,17 +1,17 @@
 """The write-ahead log of one Raft replica.
 
-Two sides. The **owner** (one thread) appends and reads; what it appends is visible to it at once and only *buffered*.
-The **committer** (a thread of its own, or whoever calls :meth:`Log.sync`) takes everything that is buffered, encodes
-it, writes it with one system call, syncs, and reports how far the log is durable: group commit. While a round is in
-flight, the owner goes on; what it appends meanwhile is the next round.
+The **owner** thread appends and reads. Its appends are visible to it at once but are only buffered. The **committer**
+(a separate thread, or the caller of :meth:`Log.sync`) performs group commit: in each *round* it takes all buffered
+records, writes them with one system call, syncs, and reports how far the log is durable. Records appended during a
+round go into the next one.
 
-Durability is counted in *sequence numbers*, because an index alone cannot say whether the entry that was durable
-is the one that is there now (it may have been truncated and replaced). ``sequence`` after a call is the number to
-wait for; ``durable_sequence`` says how far the disk is. ``durable_index`` translates it for the log as it stands now.
+Durability is tracked by *sequence number*, because the entry at an index may have been truncated and replaced since it
+became durable. After a change, ``sequence`` is the number to wait for, and ``durable_sequence`` is the number that the
+disk has reached. ``durable_index`` translates that into an index of the current log.
 
-Caveats. After one failed write or sync the log has failed for good: what the disk holds is unknown, only opening it
-again finds out. Reads of entries in memory still work then; everything else raises LogFailedError. Files are laid
-out as docs/architecture/formats.md says.
+One failed write or sync fails the log permanently, because the state on disk is unknown until the log is reopened.
+Cached entries can still be read; everything else raises LogFailedError. docs/architecture/formats.md describes the file
+layout.
 """
 
 from __future__ import annotations
@@ -47,33 +47,33 @@ from persistence.spares import Spares
 from persistence.writer import Entry, Item, LogWriter
 
 ENTRY_OVERHEAD_BYTES = 128
-"""What a cached entry costs in memory besides its payload."""
+"""The memory used by a cached entry in addition to its payload."""
 WARM_STEP_BYTES = 128 << 10
-"""So much of the log is read back at a time when it is opened: a payload may be a hundred times what is stored of it."""
+"""The stored bytes read per step when warming the cache. Small, because a payload may decompress a hundredfold."""
 ENTRIES_MIN = 2
-"""Entries that are read whatever their size: Raft needs two to place a snapshot, and to see that a tail conflicts."""
+"""The number of entries read regardless of size. Raft needs two to position a snapshot or detect a conflict."""
 SLOW_WRITE_S = 0.01
 PATIENCE_S = 2.0
-"""After a slow write the owner leaves writing to the committer for so long."""
+"""How long the owner leaves all writes to the committer after one slow write."""
 SEGMENT_BYTES_MIN = DATA_START * 2
 SEGMENT_BYTES_MAX = 1 << 30
 
 
 @dataclass(frozen=True, slots=True)
 class LogOptions:
-    """How a log is kept. Changing them between two runs is allowed."""
+    """Settings of a log. They may change between restarts."""
 
     segment_bytes: int = 64 << 20
     cache_bytes: int = 4 << 20
-    """Payloads of the newest entries stay in memory up to this much; un-written ones always do."""
+    """The size of the cache of recent entries. Unwritten entries are always kept, even beyond this size."""
     preallocate: bool = True
-    """Segments are zero-filled before use: a third off each sync, and a full disk is met before, not in, a write."""
+    """Zero-fill segments before use. This makes syncs a third faster and detects a full disk before a write."""
     fsync: Literal["always", "everysec", "no"] = "always"
     """When records count as durable: after a sync, or (everysec, no) as soon as they are written."""
     compress_bytes_min: int = 16 << 10
-    """Payloads from this size on are tried with lz4; 0 never."""
+    """The minimum payload size for lz4 compression. 0 disables compression."""
     salt: int = 0
-    """64 random bits, for a log that has none yet (see ``segment.marker_of``); 0 for none."""
+    """64 random bits to use if the log has no salt yet (see ``segment.marker_of``). 0 means no salt."""
 
     def __post_init__(self) -> None:
         if not SEGMENT_BYTES_MIN <= self.segment_bytes <= SEGMENT_BYTES_MAX:
@@ -87,8 +87,10 @@ class LogOptions:
 
 
 class Log:
-    """See the module. ``first_index``, ``last_index``, ``last_term`` (0 when the log is empty), ``hard_state``,
-    ``sequence`` and ``failed`` are attributes because they are read on the hot path; only the log writes them.
+    """A segmented write-ahead log with group commit. The module docstring describes its threading.
+
+    ``first_index``, ``last_index``, ``last_term`` (all 0 when the log is empty), ``hard_state``, ``sequence`` and
+    ``failed`` are plain attributes because they are read on the hot path. Callers must not assign them.
     """
 
     def __init__(self, directory: str, options: LogOptions, spares: Spares, found: Recovered) -> None:
@@ -102,7 +104,7 @@ class Log:
         self.sequence = 0
         self.failed: Exception | None = None
         self.torn_bytes = found.cut_bytes
-        """How much of a torn tail recovery cut; 0 after a clean stop."""
+        """The size of the torn tail that recovery truncated; 0 after a clean stop."""
         self._positions = found.positions
         self._spares = spares
         self._writer = LogWriter(
@@ -137,9 +139,9 @@ class Log:
         reserve: Reserve | None = None,
         progress: Progress = untold,
     ) -> Log:
-        """Open or create the log in ``directory`` and recover it. On a full disk it takes the ``reserve``.
+        """Open or create the log in ``directory`` and recover it, releasing ``reserve`` if the disk is full.
 
-        Raises CorruptLogError when something that was durable is damaged, OSError when the disk refuses.
+        Raises CorruptLogError if durable data is corrupt, or OSError.
         """
         options = options or LogOptions()
         files = files or OsFiles()
@@ -156,11 +158,11 @@ class Log:
         log._warm_cache()
         return log
 
-    # -- what the owner knows -----------------------------------------------------------------------------------
+    # -- state of the log --- -----------------------------------------------------------------------------------
 
     @property
     def durable_sequence(self) -> int:
-        """Records that are durable (as ``options.fsync`` understands it)."""
+        """The sequence number of the last record that is durable as defined by ``options.fsync``."""
         return self._durable[0]
 
     @property
@@ -170,12 +172,12 @@ class Log:
 
     @property
     def synced_sequence(self) -> int:
-        """Records that a sync has covered, whatever ``options.fsync`` says."""
+        """The sequence number of the last synced record, regardless of ``options.fsync``."""
         return self._synced[0]
 
     @property
     def synced_index(self) -> int:
-        """As :attr:`durable_index`, of what a sync has covered: a power cut cannot take it."""
+        """The highest index up to which entries are synced and survive a power cut, regardless of ``options.fsync``."""
         return self._index_of(self._synced)
 
     def _index_of(self, reached: tuple[int, int]) -> int:
@@ -188,7 +190,7 @@ class Log:
 
     @property
     def salt(self) -> int:
-        """Of the newest segment; 0 for none."""
+        """The salt of the newest segment, or 0 if it has none."""
         return self._writer.state.salt
 
     @property
@@ -197,11 +199,11 @@ class Log:
         return self._writer.bytes_on_disk
 
     def bytes_from(self, index: int) -> int:
-        """Bytes on disk of the entries from ``index`` on, with what else was written since; about so much."""
+        """Return the approximate bytes on disk from entry ``index`` to the end of the log."""
         return self._writer.bytes_from(index, list(self._writer.segments))
 
     def first_within(self, size: int) -> int:
-        """The first index from which on the log takes at most ``size`` bytes on disk; last_index + 1 when none does."""
+        """Return the lowest index whose log suffix takes at most ``size`` bytes on disk, or last_index + 1."""
         segments = list(self._writer.segments)
         with self._positions.lock:
             indices = range(self._positions.first, self._positions.last + 1)
@@ -215,7 +217,7 @@ class Log:
 
     @property
     def buffered_count(self) -> int:
-        """Records not yet taken by a round: what an owner with limits should look at."""
+        """The number of buffered records that no round has taken yet. Callers use it for backpressure."""
         return len(self._pending)
 
     # -- changes, visible at once, durable later ----------------------------------------------------------------
@@ -253,7 +255,7 @@ class Log:
             self.first_index = self._cache_first = index
 
     def truncate_from(self, index: int) -> None:
-        """Drop the entries from ``index`` on. Nothing happens when there are none."""
+        """Drop the entries from ``index`` on, if there are any."""
         self._check_usable()
         if index > self.last_index:
             return
@@ -279,7 +281,7 @@ class Log:
         self._buffer_rewind(Control(CLEAR, 0, 0), 0)
 
     def compact_to(self, index: int) -> None:
-        """Drop the entries below ``index`` (at most ``last_index + 1``); their whole segments go after a sync."""
+        """Drop the entries below ``index`` (at most ``last_index + 1``). Obsolete segments are freed after a sync."""
         self._check_usable()
         if index <= self.first_index or not self.last_index:
             return
@@ -297,9 +299,9 @@ class Log:
         self.sequence += 1
 
     def set_hard_state(self, term: int, voted_for: str | None) -> None:
-        """Remember the term and the vote; synced whatever ``options.fsync`` says.
+        """Buffer the term and vote, which are synced regardless of ``options.fsync``.
 
-        It must be durable before anything is sent that depends on it.
+        The caller must wait for them to be durable before sending any message that depends on them.
         """
         self._check_usable()
         if voted_for is not None and len(voted_for.encode()) > VOTE_BYTES_MAX:
@@ -319,9 +321,9 @@ class Log:
     # -- reads --------------------------------------------------------------------------------------------------
 
     def entry(self, index: int) -> Entry:
-        """``(payload, index, term)``. For a recent entry the payload is the very object that was appended.
+        """Return ``(payload, index, term)``. For a cached entry, the payload is the object that was appended.
 
-        Raises OutOfRangeError outside ``first_index .. last_index``, CorruptLogError when the disk's copy is damaged.
+        Raises OutOfRangeError outside ``first_index .. last_index``, or CorruptLogError if the copy on disk is corrupt.
         """
         place = index - self._cache_first
         if place >= 0:
@@ -332,10 +334,10 @@ class Log:
         return self._read(index, 1)[0]
 
     def entries(self, low: int, count: int, bytes_max: int = sys.maxsize) -> list[Entry]:
-        """Up to ``count`` entries from ``low`` on, fewer at the end of the log; the one whose payload makes it more
-        than ``bytes_max`` bytes is the last, unless it is the first: two come at least.
+        """Return up to ``count`` entries starting at ``low``.
 
-        Raises OutOfRangeError when ``low`` is below ``first_index``.
+        The result ends with the entry that takes the total payload size over ``bytes_max``, but that limit never
+        reduces it below two entries. Raises OutOfRangeError if ``low`` is below ``first_index``.
         """
         place = low - self._cache_first
         if place >= 0:
@@ -353,8 +355,9 @@ class Log:
         return _bounded(found, bytes_max)
 
     def beginning_with(self, mark: int, low: int) -> Iterator[Entry]:
-        """The entries from ``low`` on whose payload begins with the byte ``mark``, in order;
-        the log may not change meanwhile.
+        """Yield the entries from ``low`` on whose payload starts with the byte ``mark``.
+
+        The log must not change during the iteration.
         """
         self._check_usable()
         if self.last_index:
@@ -365,7 +368,7 @@ class Log:
                     yield entry
 
     def term_at(self, index: int) -> int | None:
-        """The term of entry ``index``, or None when the log does not hold it."""
+        """Return the term of entry ``index``, or None if the entry is not in the log."""
         place = index - self._cache_first
         if place >= 0:
             try:
@@ -381,14 +384,14 @@ class Log:
         return OutOfRangeError(f"no entry {index}, the log holds {self.first_index} to {self.last_index}")
 
     def _read(self, index: int, count: int, bytes_max: int = sys.maxsize) -> list[Entry]:
-        """At least one, at most ``count`` entries from disk that lie together, and hardly more than ``bytes_max``."""
+        """Read 1 to ``count`` adjacent entries from disk, stopping once ``bytes_max`` is exceeded."""
         if index < self.first_index or not self.first_index:
             raise self._out_of_range(index)
         self._check_usable()
         return self._reader.run(index, count, bytes_max)
 
     def _warm_cache(self) -> None:
-        """After recovery: read the newest entries back, so that the first reads cost what all later ones do."""
+        """Load the newest entries into the cache after recovery, so that the first reads are as fast as later ones."""
         newest_first: list[Entry] = []
         low, left = self.last_index + 1, self.options.cache_bytes // 2
         while self.first_index and low > self.first_index and left > 0:
@@ -406,10 +409,10 @@ class Log:
         self._cached_bytes = sum(len(payload) + ENTRY_OVERHEAD_BYTES for payload, _, _ in newest_first)
 
     def _evict(self) -> None:
-        """Forget the oldest payloads that are on disk, down to three quarters of the limit."""
+        """Evict the oldest entries that are already on disk until the cache is at three quarters of its limit."""
         target = self.options.cache_bytes * 3 // 4
         with self._positions.lock:
-            # Before the last rewind is written, the table may still tell of entries that it replaces.
+            # Until the last truncation is written, the position table may still list the entries that it replaces.
             settled = self._positions.sequence >= self._rewind_sequence
             placed = self._positions.last - self._cache_first + 1 if settled else 0
         dropped = 0
@@ -423,16 +426,16 @@ class Log:
     # -- rounds: taken by one thread at a time ------------------------------------------------------------------
 
     def sync(self) -> None:
-        """Write and sync everything buffered, on this thread. Raises LogFailedError, and ever after."""
+        """Write and sync all buffered records on this thread. Raises LogFailedError once any write has failed."""
         self._check_usable()
         self.run_round(sync=True)
         self._check_usable()
 
     def begin_sync(self) -> bool:
-        """For an owner without a committer whose disk takes (virtual) time: write what is buffered, do not sync.
+        """Write the buffered records without syncing, and return whether there were any.
 
-        Returns whether there was anything. :meth:`finish_sync` makes it durable; what is buffered in between
-        belongs to the next round.
+        This is for simulations, where there is no committer and a sync takes virtual time. :meth:`finish_sync` makes
+        the records durable. Records buffered in between belong to the next round.
         """
         self._check_usable()
         with self._round:
@@ -453,7 +456,7 @@ class Log:
         self._check_usable()
 
     def run_round(self, *, sync: bool) -> None:
-        """One round; a failure is left in ``failed``. For the committer and :meth:`sync`."""
+        """Run one group-commit round, recording any failure in ``failed``. Used by the committer and :meth:`sync`."""
         with self._round:
             if self.failed is not None or self._closed:
                 return
@@ -462,10 +465,10 @@ class Log:
             self._guarded(self._write_and_sync if sync else self._write_only, items)
 
     def write_now(self) -> bool:
-        """Write what is buffered on the owner's thread, which is cheaper than a round by another one; a sync follows as
-        the fsync setting says.
+        """Write the buffered records on the owner's thread, which is cheaper than waking the committer.
 
-        False when that might take long, or the records would not count without a sync: then :meth:`request_sync`.
+        A sync follows according to the fsync setting. Return False if the write might block or fsync is "always". The
+        caller must then use :meth:`request_sync`.
         """
         began = time.monotonic()
         if self.options.fsync == "always" or began < self._patient_until or not self._round.acquire(blocking=False):
@@ -479,11 +482,11 @@ class Log:
         if self._committer is not None:
             self._committer.sync_later()
         if time.monotonic() - began > SLOW_WRITE_S:
-            self._patient_until = began + PATIENCE_S  # the system makes writers wait for the disk
+            self._patient_until = began + PATIENCE_S  # the kernel is throttling writers
         return True
 
     def retire_segments(self) -> None:
-        """Delete or recycle what compaction freed; off the way of acknowledgements. For the committer."""
+        """Delete or recycle obsolete segments. The committer calls this after it has acknowledged a round."""
         if self._writer.has_deletable:
             with self._round:
                 if self.failed is None and not self._closed:
@@ -523,7 +526,7 @@ class Log:
             return
         try:
             step(*args)
-        except Exception as error:  # noqa: BLE001 -- whatever it was, the disk's state is unknown now
+        except Exception as error:  # noqa: BLE001 -- after any failure the state on disk is unknown
             failure = LogFailedError(f"the log in {self.directory} failed and must be opened again: {error}")
             failure.__cause__ = error
             self.failed = failure
@@ -531,8 +534,10 @@ class Log:
     # -- the committer ------------------------------------------------------------------------------------------
 
     def start_committer(self, on_durable: Callable[[int], None], on_failed: Callable[[Exception], None]) -> None:
-        """Start the group-commit thread. Both callbacks run ON THAT THREAD: ``on_durable(durable_sequence)`` after
-        each round, ``on_failed(error)`` at most once, after which the thread ends.
+        """Start the group-commit thread.
+
+        Both callbacks run on that thread: ``on_durable(durable_sequence)`` after each round, and ``on_failed(error)``
+        at most once, after which the thread exits.
         """
         self._check_usable()
         if self._committer is not None:
@@ -541,20 +546,20 @@ class Log:
         self._committer.start()
 
     def request_sync(self) -> None:
-        """Ask the committer for a round over everything buffered so far. Cheap; from the owner's thread."""
+        """Request a committer round for all buffered records. This is cheap, and is called on the owner's thread."""
         committer = self._committer
         if committer is None:
             raise PersistenceError("request_sync() needs start_committer() first")
         committer.request()
 
     def request_fsync(self) -> None:
-        """As :meth:`request_sync`, and the round syncs whatever ``options.fsync`` says: see ``synced_sequence``."""
+        """Request a round that syncs regardless of ``options.fsync``. ``synced_sequence`` shows its completion."""
         committer = self._committer
         if committer is None:
             raise PersistenceError("request_fsync() needs start_committer() first")
         committer.request_fsync()
 
-    # -- the end ------------------------------------------------------------------------------------------------
+    # -- shutdown -----------------------------------------------------------------------------------------------
 
     def close(self) -> None:
         """Stop the committer, make everything buffered durable, close the files. Idempotent.
@@ -588,7 +593,7 @@ class Log:
 
 
 def _bounded(entries: list[Entry], bytes_max: int) -> list[Entry]:
-    """The first of them, see :meth:`Log.entries`."""
+    """Return the prefix of ``entries`` that ``bytes_max`` allows, as :meth:`Log.entries` describes."""
     if bytes_max < sys.maxsize:
         for at, (payload, _, _) in enumerate(entries, 1):
             bytes_max -= len(payload)

@@ -1,7 +1,7 @@
-"""The log's disk side: takes records in order, lays them into segments, syncs, and drops what is not needed.
+"""The disk side of the log: writes records into segments, syncs them, and retires obsolete segments.
 
-One thread at a time may use a :class:`LogWriter`; :class:`persistence.wal.Log` sees to that. It raises OSError, and
-must not be used again afterwards.
+:class:`persistence.wal.Log` ensures that only one thread at a time uses a :class:`LogWriter`. After an OSError the
+writer must not be used again.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Item: TypeAlias = Entry | Control
 
 @dataclass(slots=True)
 class DiskState:
-    """The log as the records written so far leave it."""
+    """The state of the log after the records written so far."""
 
     first_index: int = 0
     last_index: int = 0
@@ -44,7 +44,7 @@ class DiskState:
     hard_state: HardState = field(default_factory=HardState)
     first_segment: int = 1
     salt: int = field(default=0, compare=False)
-    """Of the newest segment, and of those to come."""
+    """The salt of the newest segment and of future segments."""
 
     def apply_entry(self, index: int, term: int) -> None:
         if not self.last_index:
@@ -53,7 +53,7 @@ class DiskState:
         self.last_term = term
 
     def apply(self, kind: int, term: int, index: int) -> None:
-        """A control record other than a hard state."""
+        """Apply a truncate, clear or compact record."""
         if kind == TRUNCATE:
             self.last_index, self.last_term = index - 1, term
         elif kind == CLEAR:
@@ -81,7 +81,7 @@ class LogWriter:
         self.written = 0
         """Records written since the log was opened."""
         self.must_sync = False
-        """Something was written that must be durable whatever the fsync setting: a vote, or a permission to delete."""
+        """Whether a record must be synced regardless of the fsync setting: a hard state, a clear or a compaction."""
         self._positions = positions
         self._spares = spares
         self._segment_bytes = segment_bytes
@@ -89,7 +89,7 @@ class LogWriter:
         self._round_start = segments[-1].end
         self._unsynced = False
         self.has_deletable = False
-        """There may be segments that compaction has freed."""
+        """Whether compaction may have made some segments obsolete."""
         self._buffers: list[Buffer] = []
         self._places: list[tuple[int, int, int, int, int]] = []
         self._offset = segments[-1].end
@@ -104,7 +104,7 @@ class LogWriter:
         return sum(segment.end for segment in self._needed())
 
     def bytes_from(self, index: int, segments: list[Segment]) -> int:
-        """Bytes of the entries from ``index`` on, with what else was written since, in these segments."""
+        """Return the bytes in ``segments`` from entry ``index`` to the end of the log."""
         positions = self._positions
         with positions.lock:
             if index > positions.last or not len(positions):
@@ -119,12 +119,12 @@ class LogWriter:
         return len(self._needed())
 
     def _needed(self) -> list[Segment]:
-        """The segments, without those that compaction has freed and that are not deleted yet."""
+        """Return the segments that compaction has not made obsolete."""
         return [segment for segment in self.segments if segment.number >= self.state.first_segment]
 
     @property
     def all_synced(self) -> bool:
-        """Whether everything written is durable whatever happens to the machine."""
+        """Whether every written record has been synced."""
         return not self._unsynced
 
     def write(self, items: Sequence[Item], *, sync: bool) -> None:
@@ -142,7 +142,9 @@ class LogWriter:
             self.sync()
 
     def has_room(self, items: Sequence[Item]) -> bool:
-        """Whether :meth:`write` would do nothing but write: only entries, and all in this segment."""
+        """Return whether ``items`` are all entries and fit in the current segment, so writing needs no rollover or
+        sync.
+        """
         if self._makeshift or any(isinstance(item, Control) for item in items):
             return False
         size = sum([HEADER_BYTES + len(cast("Entry", item)[0]) for item in items])
@@ -150,7 +152,7 @@ class LogWriter:
 
     @property
     def _makeshift(self) -> bool:
-        """The log began on an empty file, and a zero-filled one is ready by now."""
+        """Whether the current segment was not preallocated and a preallocated spare is now ready."""
         return not self._prefilled and self._spares.ready and self._offset > DATA_START
 
     def sync(self) -> None:
@@ -162,7 +164,7 @@ class LogWriter:
         self.must_sync = False
 
     def retire_segments(self) -> None:
-        """After a sync: drop the segments that compaction has freed."""
+        """Recycle or delete obsolete segments, but only once everything is synced."""
         if not self.has_deletable or self._unsynced:
             return
         self.has_deletable = False
@@ -170,12 +172,12 @@ class LogWriter:
             self._spares.retire(self.segments.pop(0).file)
 
     def seal(self) -> None:
-        """A last record in a round of its own: it vouches for the round before it (see ``records``)."""
+        """Write a final mark in its own round, which proves that the previous round was durable (see ``records``)."""
         self._put(MARK, 0, 0, 0, b"", 0)
         self._flush(sync=True)
 
     def segment_of(self, number: int) -> Segment:
-        """Segment ``number``, which holds an entry that the owner still sees."""
+        """Return segment ``number``, which must hold a live entry."""
         return next(segment for segment in reversed(self.segments) if segment.number == number)
 
     def close(self) -> None:
@@ -221,7 +223,7 @@ class LogWriter:
                 self._positions.compact_to(index)
 
     def _first_segment_after(self, kind: int, index: int) -> int:
-        """Oldest segment that is needed once the entries below ``index`` (all, for a clear) are gone."""
+        """Return the oldest segment needed after dropping the entries below ``index`` (all entries, for a clear)."""
         newest = self.segments[-1].number
         if kind == CLEAR:
             return newest
@@ -259,11 +261,12 @@ class LogWriter:
         except OSError as error:
             if not self._spares.reserve.helps(error, "a write to the log"):
                 raise
-            # Safe even if it was the sync that found no space: all that it covered is written, and so dirty, again.
+            # The retry is safe even if the sync is what failed, because it dirties every page that the sync covered
+            # again.
             segment.file.pwrite(self._buffers, segment.end, sync=sync)
 
     def _roll(self) -> None:
-        """Begin the next segment. The old one is synced first: a later segment vouches for all of it."""
+        """Start the next segment. Sync the old one first, because recovery takes a later segment as proof of that."""
         self._flush(sync=False)
         if self._unsynced:
             self.segments[-1].file.fdatasync()
@@ -274,7 +277,7 @@ class LogWriter:
 
 
 def begin_segment(spares: Spares, previous: Segment | None, state: DiskState) -> Segment:
-    """The segment after ``previous`` (None: the first of all), with ``state`` in its header."""
+    """Create the segment after ``previous`` (or the first segment, if None), with ``state`` in its header."""
     header = SegmentHeader(
         number=1 if previous is None else previous.number + 1,
         first_segment=state.first_segment,

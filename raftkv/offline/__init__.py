@@ -1,1 +1,1 @@
-"""A node's files, and Redis', without a server: read, explained, translated, backed up and restored."""
+"""Offline tools that inspect, back up, repair and restore a node's files without a running server."""

@@ -1,8 +1,7 @@
-"""Redis' append-only files, read as a stream: RESP commands, with time stamps and transactions, and the manifest of
-Redis 7.
+"""A streaming reader for Redis append-only files (AOF): commands, timestamps, transactions and the Redis 7 manifest.
 
-A file that ends inside a command, or inside a transaction, was being written when Redis or its machine stopped: as in
-Redis (``aof-load-truncated``) what is before counts, and the rest is told. Anything else that does not parse is damage.
+A file may end inside a command or transaction if Redis or its machine crashed. As with Redis's ``aof-load-truncated``,
+the commands before that point are used and the truncation is reported. Any other parse error is corruption.
 """
 
 from __future__ import annotations
@@ -22,14 +21,14 @@ from raftkv.store.rdb_reader import STRING_BYTES_MAX, ImportedFileError, Skipped
 LINE_BYTES_MAX: Final = 64
 NOTE_BYTES_MAX: Final = 1024
 WORDS_MAX: Final = 1024 * 1024
-"""In one command; Redis' own limit."""
+"""The maximum number of arguments in one command, as in Redis."""
 MANIFEST_SUFFIX: Final = ".manifest"
 MANIFEST_BYTES_MAX: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """Commands of one database."""
+    """Commands to replay in one database."""
 
     database: int
     commands: list[list[bytes]]
@@ -37,11 +36,11 @@ class Replay:
 
 @dataclass(frozen=True, slots=True)
 class Truncated:
-    """The file ends in the middle of something that was being written; it was passed over."""
+    """Reports that the file ends in an incomplete command or transaction, which was skipped."""
 
     name: str
     offset: int
-    """Where that begins."""
+    """The offset at which the incomplete data starts."""
 
 
 class _EndError(Exception):
@@ -51,10 +50,10 @@ class _EndError(Exception):
 def read(
     source: Source, *, skip_unsupported: bool = False, last: bool = True
 ) -> Iterator[Replay | Skipped | Truncated]:
-    """The commands from here on. ``last``: no other file follows, so that the end may be torn. Raises
-    ImportedFileError.
+    """Yield the commands from the current position on. Raises ImportedFileError.
 
-    A transaction over several databases comes as one for each run of commands of one database.
+    ``last`` means that no other file follows, so a torn tail is allowed. A transaction that spans databases is split
+    into one event per run of commands in the same database.
     """
     database, empty = 0, Keyspace()[0]
     queued: list[Replay] | None = None
@@ -97,7 +96,10 @@ def _check_size(source: Source, begun: int) -> None:
 
 
 def _vetted(words: list[bytes], empty: Database, where: str, *, skip: bool) -> Generator[Skipped, None, bool]:
-    """What raftkv cannot do of this command; returns whether it is to be run. Raises UnsupportedError."""
+    """Yield the parts of a command that raftkv does not support, and return whether the command should be run.
+
+    Raises UnsupportedError instead, unless ``skip`` is set.
+    """
     try:
         for one in translated(words, empty):
             if not isinstance(one, Skipped):
@@ -119,7 +121,7 @@ def _vetted(words: list[bytes], empty: Database, where: str, *, skip: bool) -> G
 def _check_known(words: list[bytes]) -> None:
     command = lookup(words)
     if command.scope != "data":
-        raise CommandError(f"'{command.full_name.lower()}' does nothing to data here")
+        raise CommandError(f"'{command.full_name.lower()}' is not a data command in raftkv")
 
 
 def _key(words: list[bytes]) -> str:
@@ -134,7 +136,7 @@ def _database(source: Source, words: list[bytes]) -> int:
 
 
 def _command(source: Source) -> list[bytes] | None:
-    """The next command, None at the end. Raises _EndError when the file ends inside one."""
+    """Read the next command, or return None at the end of the file. Raises _TruncatedError inside a command."""
     while source.peek(1) == b"#":  # a time stamp (aof-timestamp-enabled)
         if source.line(NOTE_BYTES_MAX) is None:
             raise _EndError
@@ -142,19 +144,19 @@ def _command(source: Source) -> list[bytes] | None:
         return None
     count = _number(source, b"*")
     if not 1 <= count <= WORDS_MAX:
-        raise source.wrong(f"a command of {count} words")
+        raise source.wrong(f"a command of {count} arguments")
     return [_word(source) for _ in range(count)]
 
 
 def _word(source: Source) -> bytes:
     size = _number(source, b"$")
     if size > STRING_BYTES_MAX:
-        raise source.wrong(f"a word of {size} bytes is declared, {STRING_BYTES_MAX} are the most")
+        raise source.wrong(f"an argument of {size} bytes is declared; the limit is {STRING_BYTES_MAX}")
     word = source.take_if(size + 2)
     if word is None:
         raise _EndError
     if word[-2:] != b"\r\n":
-        raise source.wrong(f"a word of {size} bytes does not end there")
+        raise source.wrong(f"an argument of {size} bytes is not followed by CRLF")
     return word[:-2]
 
 
@@ -162,18 +164,18 @@ def _number(source: Source, mark: bytes) -> int:
     line = source.line(LINE_BYTES_MAX)
     if line is None:
         if source.peek(1) not in (b"", mark):
-            raise source.wrong(f"{source.peek(20)!r} where {mark.decode()} and a number have to be")
+            raise source.wrong(f"{source.peek(20)!r} where {mark.decode()} and a number were expected")
         raise _EndError
     if line[:1] != mark or not line[1:].isdigit():
-        raise source.wrong(f"{line[:20]!r} where {mark.decode()} and a number have to be")
+        raise source.wrong(f"{line[:20]!r} where {mark.decode()} and a number were expected")
     return int(line[1:])
 
 
 # ---------------------------------------------------------------- Redis 7: several files
 def manifest_of(path: Path) -> Path | None:
-    """The manifest that ``path`` is, or that the directory ``path`` has; None when it is another file.
+    """Return ``path`` if it is a manifest, the manifest in it if it is a directory, and otherwise None.
 
-    Raises ImportedFileError for a directory without one, or with several.
+    Raises ImportedFileError if a directory does not have exactly one manifest.
     """
     if not path.is_dir():
         return path if path.name.endswith(MANIFEST_SUFFIX) else None
@@ -184,11 +186,11 @@ def manifest_of(path: Path) -> Path | None:
 
 
 def parts(manifest: Path) -> list[Path]:
-    """The files that make up the data, in order. Raises ImportedFileError, OSError."""
+    """Return the files listed in a manifest, in load order. Raises ImportedFileError, OSError."""
     with manifest.open("rb") as file:
         text = file.read(MANIFEST_BYTES_MAX + 1)
     if len(text) > MANIFEST_BYTES_MAX:
-        raise ImportedFileError(f"{manifest} is no manifest: it has more than {MANIFEST_BYTES_MAX} bytes")
+        raise ImportedFileError(f"{manifest} is not a manifest: it has more than {MANIFEST_BYTES_MAX} bytes")
     base: list[str] = []
     increments: list[tuple[int, str]] = []
     for number, line in enumerate(text.splitlines(), 1):
@@ -211,7 +213,7 @@ def _manifest_line(manifest: Path, number: int, line: bytes) -> tuple[str, int, 
         name, kind = fields[b"file"].decode(), fields[b"type"].decode()
         sequence = int(fields[b"seq"])
     except (ProtocolError, ValueError, KeyError) as error:
-        raise ImportedFileError(f"{manifest}, line {number}: it says no file, seq and type") from error
+        raise ImportedFileError(f"{manifest}, line {number}: expected the fields file, seq and type") from error
     if "/" in name or kind not in {"b", "i", "h"}:
         raise ImportedFileError(f"{manifest}, line {number}: {name!r} of type {kind!r}")
     return name, sequence, kind

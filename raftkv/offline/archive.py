@@ -1,4 +1,4 @@
-"""Archives, looked at: what :mod:`persistence.points` knows, as plain values and with this package's errors."""
+"""List, verify and prune archives. Wraps :mod:`persistence.points` with plain values and RaftKVError."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkv.offline.points import parse_index, parse_time
 
 
 def listing(path: str, files: Files | None = None) -> list[dict[str, Any]]:
-    """A row for each run that holds a point, oldest first. Raises RaftKVError."""
+    """Return one row per restorable run, oldest first. Raises RaftKVError."""
     files = files or OsFiles()
     rows = []
     with told(path):
@@ -37,22 +37,25 @@ def _size(files: Files, path: str) -> int:
 
 
 def verified(path: str, files: Files | None = None) -> list[dict[str, str]]:
-    """Everything that is wrong; empty when all verifies. Raises RaftKVError when it cannot be read."""
+    """Verify an archive and return the problems found. Raises RaftKVError if the archive cannot be read."""
     files = files or OsFiles()
     with told(path):
         if not runs(path, files):
-            raise RaftKVError(f"{path} holds no run: it is no archive, or nothing was archived yet")
+            raise RaftKVError(f"{path} holds no run: it is not an archive, or nothing was archived yet")
         return [{"path": name, "reason": reason} for name, reason in verify(path, files)]
 
 
 def pruned(path: str, keep_from: str, files: Files | None = None) -> list[str]:
-    """Delete what no point from ``keep_from`` (a time, or digits: an index) on needs; the paths. Raises RaftKVError."""
+    """Delete the files not needed to restore points from ``keep_from`` (a time or an index) on.
+
+    Return the deleted paths. Raises RaftKVError.
+    """
     files = files or OsFiles()
     with told(path):
         index = parse_index(keep_from)
         if index is not None:
             last = max((one.last for one in ranges(path, files)), default=0)
-            if index > last:  # a date without dashes, seconds since the epoch: nearly everything would go
+            if index > last:  # probably a time written as digits, which would delete nearly everything
                 raise RaftKVError(
                     f"{path} ends with entry {last}, and --keep-from {keep_from} is an index after it. Nothing was deleted; write a time "
                     "as 2026-11-21T14:03:07Z"

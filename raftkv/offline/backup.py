@@ -1,6 +1,4 @@
-"""Making and reading backups: what :mod:`persistence.backup` does, with the state's own facts
-and this package's errors.
-"""
+"""Write and read backups. Wraps :mod:`persistence.backup` with state statistics and RaftKVError."""
 
 from __future__ import annotations
 
@@ -17,12 +15,12 @@ from raftkv.machine.summary import StateSummary
 __all__ = ["BackupInfo", "EventualPart", "Origin", "info", "opened", "save", "show_time", "stream", "told", "verify"]
 
 Read = Callable[[int, int], bytes]
-"""``read(offset, length)``: at least one byte of a snapshot, at most ``length``."""
+"""``read(offset, length)`` returns between 1 and ``length`` bytes of a snapshot."""
 
 
 @contextmanager
 def told(path: str) -> Iterator[None]:
-    """Errors of persistence and of the system as RaftKVError that names ``path``."""
+    """Convert PersistenceError and OSError into a RaftKVError that names the file."""
     try:
         yield
     except PersistenceError as error:
@@ -32,7 +30,7 @@ def told(path: str) -> Iterator[None]:
 
 
 def save(path: str, origin: Origin, read: Read, files: Files | None = None) -> BackupInfo:
-    """Write the backup ``path``, which must not exist: verified, synced, all of it or nothing. Raises RaftKVError."""
+    """Write a verified backup atomically to ``path``, which must not exist. Raises RaftKVError."""
     files = files or OsFiles()
     if files.exists(path):
         raise RaftKVError(f"{path} exists; nothing was written. Choose another name, or remove it")
@@ -41,19 +39,19 @@ def save(path: str, origin: Origin, read: Read, files: Files | None = None) -> B
 
 
 def stream(write: Callable[[bytes], None], origin: Origin, read: Read) -> BackupInfo:
-    """Write a backup into a pipe: who reads it has to check its end (``raftkv backup verify``). Raises RaftKVError."""
+    """Write a backup to a pipe. The receiver must check it with ``raftkv backup verify``. Raises RaftKVError."""
     with told("the output"):
         return stream_backup(write, origin, read, StateSummary())
 
 
 def info(path: str, files: Files | None = None) -> BackupInfo:
-    """What a backup says of itself; its content is not read. Raises RaftKVError."""
+    """Return a backup's header and trailer without reading its content. Raises RaftKVError."""
     with opened(path, files) as backup:
         return backup.info
 
 
 def verify(path: str, files: Files | None = None) -> BackupInfo:
-    """Read all of a backup, decompression included. Raises RaftKVError that names file and offset of the damage."""
+    """Read and decompress a whole backup. Raises a RaftKVError with the file and offset of any corruption."""
     summary = StateSummary()
     with opened(path, files) as backup:
         for piece in backup:
@@ -68,7 +66,7 @@ def verify(path: str, files: Files | None = None) -> BackupInfo:
 
 @contextmanager
 def opened(path: str, files: Files | None = None) -> Iterator[Backup]:
-    """An open backup. Raises RaftKVError, also for what is raised while it is read."""
+    """Open a backup. Errors while opening or reading it are raised as RaftKVError."""
     with told(path):
         file = (files or OsFiles()).open_read(path)
         try:

@@ -1,8 +1,8 @@
-"""What Redis up to 8.8 and Valkey 9 write to replicas and append-only files, said in commands that raftkv has.
+"""Translates the commands that Redis (up to 8.8) and Valkey 9 write to replicas and AOF files into raftkv commands.
 
-An application need not use anything new for this to matter: Redis 8 passes HINCRBYFLOAT on as HSETEX.
+Translation is needed even if the application uses no new commands: Redis 8 propagates HINCRBYFLOAT as HSETEX.
 
-A server writes down only what took effect. So conditions (IFEQ, FNX ...) have held, and are not looked at again.
+Redis propagates only commands that took effect, so conditions (IFEQ, FNX ...) are not evaluated again.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ _DEADLINES: Final = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
 
 
 def translated(argv: Argv, database: Database) -> _Said:
-    """Commands with the effect of ``argv``, and what they leave out. Raises CommandError.
+    """Yield commands with the same effect as ``argv``, and a Skipped for each unsupported part. Raises CommandError.
 
-    Run each on ``database`` before asking for the next. What is left out does not depend on what that holds.
+    Run each command on ``database`` before requesting the next. The skipped parts do not depend on the database's
+    contents.
     """
     translate = _TRANSLATIONS.get(argv[0].upper())
     if translate is None:
@@ -98,7 +99,7 @@ def _hgetdel(argv: Argv, _: Database) -> _Said:
 
 
 def _hpexpireat(argv: Argv, _: Database) -> _Said:
-    """All commands that give a field a deadline come as this one, and HDEL follows when it has passed."""
+    """Skip a hash field expiry. Redis propagates all of them as HPEXPIREAT, and sends HDEL when the field expires."""
     yield Skipped(FIELD_DEADLINES, shown(argv[1]))
 
 
@@ -113,7 +114,7 @@ def _members(database: Database, key: bytes) -> Collection[bytes]:
 
 
 def _zstore(argv: Argv, database: Database) -> _Said:
-    """With AGGREGATE COUNT a member scores the weights of the sets that it is in."""
+    """Emulate AGGREGATE COUNT, where a member's score is the sum of the weights of the sets that contain it."""
     keys = argv[3 : 3 + int(argv[2])]
     options = [word.upper() for word in argv[3 + len(keys) :]]
     after = {word: at + 1 for at, word in enumerate(options)}
@@ -123,7 +124,7 @@ def _zstore(argv: Argv, database: Database) -> _Said:
     weights = map(float, options[after[b"WEIGHTS"] :][: len(keys)] if b"WEIGHTS" in after else [b"1"] * len(keys))
     sets = [_members(database, key) for key in keys]
     scores: dict[bytes, float] = {}
-    for members, weight in sorted(zip(sets, weights, strict=True), key=lambda one: len(one[0])):  # as Redis adds up
+    for members, weight in sorted(zip(sets, weights, strict=True), key=lambda one: len(one[0])):  # Redis's summation order
         for member in members:
             score = scores.get(member, 0) + weight
             scores[member] = 0 if math.isnan(score) else score
@@ -135,7 +136,7 @@ def _zstore(argv: Argv, database: Database) -> _Said:
 
 # ------------------------------------------------------------------ documents
 def _json_set(argv: Argv, _: Database) -> _Said:
-    """With FPHA, RedisJSON 8 rounds the numbers in arrays to a floating-point type."""
+    """Drop the FPHA option, with which RedisJSON 8 rounds the numbers in arrays to a floating-point type."""
     options = [word.upper() for word in argv[4:]]
     if b"FPHA" in options:
         at = 4 + options.index(b"FPHA")
@@ -155,7 +156,7 @@ def _restore(argv: Argv, _: Database) -> _Said:
         events = list(RdbReader(source, skip_unsupported=True, version=payloads.version_of(payload)).dumped(key))
     except ImportedFileError as error:
         raise CommandError(error.message) from error
-    yield [b"DEL", key]  # also if what replaces it is left out
+    yield [b"DEL", key]  # even if the new value is skipped
     for event in events:
         yield from [event] if isinstance(event, Skipped) else commands(event)
     if int(life):
@@ -163,7 +164,7 @@ def _restore(argv: Argv, _: Database) -> _Said:
 
 
 def _function(argv: Argv, _: Database) -> _Said:
-    """Libraries are dumped as they always were; only the version after them is new."""
+    """Rewrite the RDB version of a FUNCTION RESTORE payload. The library format itself has not changed."""
     if argv[1].upper() == b"RESTORE":
         argv = [*argv[:2], payloads.backdated(argv[2]), *argv[3:]]
     yield argv

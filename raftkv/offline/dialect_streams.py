@@ -1,7 +1,7 @@
-"""The commands on streams of :mod:`raftkv.offline.dialect`.
+"""Translates the stream commands of newer Redis versions into raftkv commands.
 
-Since Redis 8.2 whatever removes entries has a policy for the groups: KEEPREF leaves the entries pending, as ever; DELREF
-acknowledges them; ACKED spares those that some group is not done with.
+Since Redis 8.2, commands that remove entries take a consumer group policy. KEEPREF leaves the entries pending, as
+before. DELREF acknowledges them. ACKED keeps entries that some group has not yet read and acknowledged.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _OPTION_WORDS: Final = {
 
 
 def trimming(argv: Argv, database: Database) -> Iterator[Argv | Skipped]:
-    """XADD and XTRIM. Redis makes ``~`` exact for its replicas, but leaves LIMIT in, for them to ignore."""
+    """Translate XADD and XTRIM. Redis propagates ``~`` as an exact trim but keeps LIMIT, which replicas ignore."""
     key, at, options = argv[1], 2, dict[bytes, Argv]()
     while at < len(argv) and (word := argv[at].upper()) in _OPTION_WORDS:
         end = at + _OPTION_WORDS[word] + (word in {b"MAXLEN", b"MINID"} and argv[at + 1] in {b"=", b"~"})
@@ -71,7 +71,7 @@ def _is_done(stream: Stream, entry_id: Id) -> bool:
 
 
 def _parse_ids(words: Argv) -> tuple[list[Id], Argv]:
-    """``IDS count id ...``, and the options before and after it."""
+    """Parse ``IDS count id ...``, and return the ids and the surrounding options."""
     words = [word.upper() for word in words]
     at = words.index(b"IDS")
     end = at + 2 + int(words[at + 1])
@@ -86,7 +86,7 @@ def _deleted(key: bytes, stream: Stream, entry_id: Id, options: Container[bytes]
 
 
 def xdelex(argv: Argv, database: Database) -> Iterator[Argv]:
-    """XDEL with a policy."""
+    """Translate XDELEX, which is XDEL with a consumer group policy."""
     ids, options = _parse_ids(argv[2:])
     if (stream := database.typed(argv[1], Stream)) is not None:
         for entry_id in ids:
@@ -94,7 +94,7 @@ def xdelex(argv: Argv, database: Database) -> Iterator[Argv]:
 
 
 def xackdel(argv: Argv, database: Database) -> Iterator[Argv]:
-    """XACK, and XDELEX of what was pending."""
+    """Translate XACKDEL into XACK and XDELEX of the entries that were pending."""
     key, name, (ids, options) = argv[1], argv[2], _parse_ids(argv[3:])
     stream: Stream | None = database.typed(key, Stream)
     if stream is None or name not in stream.groups:
@@ -106,7 +106,7 @@ def xackdel(argv: Argv, database: Database) -> Iterator[Argv]:
 
 
 def xnack(argv: Argv, database: Database) -> Iterator[Argv]:
-    """Entries are given back: pending for nobody, and so long that any claim gets them."""
+    """Translate XNACK: make the entries pending without a consumer, and idle long enough for any claim."""
     key, name, (ids, options) = argv[1], argv[2], _parse_ids(argv[3:])
     stream: Stream | None = database.typed(key, Stream)
     if stream is None or name not in stream.groups:

@@ -1,4 +1,4 @@
-"""What two states differ in, key by key. Both are in memory; what had expired at a state's own time is not in it."""
+"""Compares two in-memory states key by key. Keys that had expired by a state's own timestamp are ignored."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from raftkv.store.keyspace import Database, type_name
 from raftkv.store.rebuild import SINGLE, element_bytes, elements_of, live, score_text
 
 SHOWN_BYTES = 40
-"""Of a value, or of an element that tells two values apart."""
+"""The number of bytes shown of a value or element."""
 ELEMENTS_SHOWN = 3
 ALL_KEYS = b"*"
 
 
 @dataclass(frozen=True, slots=True)
 class Side:
-    """A key in one of the states."""
+    """A summary of a key's value in one of the two states."""
 
     kind: str
-    """As TYPE answers."""
+    """The type name, as TYPE returns it."""
     elements: int
     bytes: int
     value: str
-    """Shortened; of containers the first elements."""
+    """The abbreviated value, or the first elements of a container."""
     expire_at_ms: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A key that is not the same in both."""
+    """A key that differs between the two states."""
 
     database: int
     key: bytes
@@ -46,13 +46,13 @@ class Difference:
         return word_text(self.key, None)
 
     def fields(self) -> dict[str, Any]:
-        r"""For JSON; bytes of the key that are not UTF-8 become ``\xNN``."""
+        r"""Return the difference as a JSON-ready dict. Key bytes that are not UTF-8 become ``\xNN``."""
         return asdict(self) | {"key": self.name}
 
 
 @dataclass(slots=True)
 class Counts:
-    """Filled while :func:`differences` is iterated: database to keys."""
+    """The number of keys per database and outcome, filled in while :func:`differences` is iterated."""
 
     added: dict[int, int] = field(default_factory=dict)
     removed: dict[int, int] = field(default_factory=dict)
@@ -75,8 +75,10 @@ def differences(
     pattern: bytes = ALL_KEYS,
     skipped: Collection[int] = (),
 ) -> Iterator[Difference]:
-    """Database by database, keys in order. Equal are two keys of the same type, value and expiry; of a list the order
-    counts, of other containers it does not. Raises CommandError for a pattern that is too long.
+    """Yield the keys that differ, ordered by database and key. Raises CommandError if ``pattern`` is too long.
+
+    Two keys are equal if they have the same type, value and expiry. Element order matters for lists, but not for other
+    containers.
     """
     matches = compile_glob(pattern) if pattern != ALL_KEYS else _any  # the matcher's ``*`` leaves out the empty key
     for number, (one, other) in enumerate(zip(a, b, strict=True)):
@@ -105,7 +107,7 @@ def _same(old: list[Any], new: list[Any]) -> bool:
     if expiry != other_expiry or type_name(value) != type_name(other):
         return False
     if type_name(value) == "set":
-        return set(value) == set(other)  # its own comparison is a replica's, for which the order counts (SPOP)
+        return set(value) == set(other)  # the set type's own == also compares order, which matters for SPOP
     if type_name(value) in SINGLE:
         return elements_of(value) == elements_of(other)
     return bool(value == other)
@@ -126,7 +128,7 @@ def _side(found: list[Any] | None) -> Side | None:
 def _text(element: Any) -> str:
     if isinstance(element, bytes):
         return f'"{word_text(element, SHOWN_BYTES)}"'
-    if isinstance(element[-1], bytes) and len(element) > 2:  # a command that makes a stream
+    if isinstance(element[-1], bytes) and len(element) > 2:  # a command that rebuilds a stream
         return " ".join(word_text(word, SHOWN_BYTES) for word in element)
     name, value = element
     show: Callable[[Any], str] = _text if isinstance(value, bytes) else lambda score: score_text(score).decode()

@@ -1,6 +1,4 @@
-"""What an entry of the log says, for people and for JSON: batches with their commands,
-configurations, the engine's own.
-"""
+"""Decodes log entries (command batches, configurations, aborts and no-ops) for display as text or JSON."""
 
 from __future__ import annotations
 
@@ -35,7 +33,7 @@ NO_OP: Final = 1
 WORD_BYTES_SHOWN: Final = 32
 WORDS_SHOWN: Final = 8
 COMMANDS_SHOWN: Final = 4
-"""Of one group, unless whole commands are asked for."""
+"""The number of commands shown per group, unless full output is requested."""
 
 _KINDS: Final = {
     PLAIN: "plain",
@@ -53,9 +51,9 @@ _KINDS: Final = {
 
 
 def explain(payload: bytes, index: int, *, whole: bool = False) -> dict[str, Any]:
-    """What the entry says, as values that JSON can hold. An entry that cannot be read has the field ``unreadable``.
+    """Decode an entry into a JSON-ready dict. An entry that cannot be decoded gets the field ``unreadable``.
 
-    ``whole``: every command with all its words; else the first few, shortened.
+    With ``whole``, include all commands and arguments. Otherwise include only the first few, abbreviated.
     """
     kind = payload[0] if payload else -1
     try:
@@ -74,7 +72,7 @@ def explain(payload: bytes, index: int, *, whole: bool = False) -> dict[str, Any
 
 
 def time_text(stamp_ms: int) -> str:
-    """UTC with milliseconds; the number itself where no calendar has such a time."""
+    """Format a timestamp as UTC with milliseconds, or as a number if it is out of calendar range."""
     try:
         return datetime.fromtimestamp(stamp_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     except (ValueError, OverflowError, OSError):
@@ -82,7 +80,7 @@ def time_text(stamp_ms: int) -> str:
 
 
 def word_text(word: bytes, limit: int | None = WORD_BYTES_SHOWN) -> str:
-    r"""A word as text: bytes that are not UTF-8 become ``\xNN``; what is cut off is counted."""
+    r"""Format an argument as text. Non-UTF-8 bytes become ``\xNN``, and a truncated argument shows its full size."""
     if limit is None or len(word) <= limit:
         return word.decode("utf-8", "backslashreplace")
     return f"{word[:limit].decode('utf-8', 'backslashreplace')}...({len(word)}B)"
@@ -130,7 +128,7 @@ def _configuration(configuration: Configuration) -> dict[str, Any]:
 
 
 def members(configuration: Configuration) -> dict[str, Any]:
-    """Who belongs to it, with addresses and disks."""
+    """Return a configuration's voters, learners and removed disks as a JSON-ready dict."""
     return {
         "voters": [_member(configuration, one) for one in configuration.voters],
         "learners": [_member(configuration, one) for one in configuration.ids if one not in configuration.voters],
@@ -140,12 +138,12 @@ def members(configuration: Configuration) -> dict[str, Any]:
 
 def _member(configuration: Configuration, node_id: str) -> dict[str, str]:
     one = configuration.get(node_id)
-    assert one is not None  # it is one of its ids
+    assert one is not None  # node_id comes from this configuration
     return {"id": one.node_id, "address": one.address, "disk": one.disk}
 
 
 def one_line(found: dict[str, Any]) -> str:
-    """What :func:`explain` found, in one line."""
+    """Format a result of :func:`explain` as one line."""
     kind = found["entry"]
     if kind == "batch":
         return f"{found['time']} " + "; ".join(f"{_head(one)}{' | '.join(_commands(one))}" for one in _flat(found))
@@ -157,7 +155,7 @@ def one_line(found: dict[str, Any]) -> str:
 
 
 def all_lines(found: dict[str, Any]) -> list[str]:
-    """The same with one line a command."""
+    """Format a result of :func:`explain` with one line per command."""
     if found["entry"] != "batch":
         return [one_line(found)]
     lines = [str(found["time"])]
@@ -167,7 +165,7 @@ def all_lines(found: dict[str, Any]) -> list[str]:
 
 
 def _flat(found: dict[str, Any]) -> list[dict[str, Any]]:
-    """The groups of an entry; each forwarded batch is followed by the groups that it holds."""
+    """Return an entry's groups, with each forwarded batch followed by its nested groups."""
     return [one for group in found["groups"] for one in (group, *group.get("groups", ()))]
 
 
@@ -194,6 +192,6 @@ def _commands(group: dict[str, Any]) -> list[str]:
 
 
 def quoted(word: str) -> str:
-    """As it is, or as Python writes it where a reader (or a terminal) could take it for something else."""
+    """Return ``word`` unchanged, or its repr if it is empty or contains separators or unprintable characters."""
     plain = word.isprintable() and not any(one.isspace() or one in "|;" for one in word)
     return word if word and plain else repr(word)

@@ -1,4 +1,4 @@
-"""The eventual databases of a node, out of their log and snapshots in its directory."""
+"""Loads and installs a node's eventual databases, which have their own log and snapshots in the data directory."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from raftkv.eventual.stamps import REPLICA_BYTES
 from raftkv.eventual.store import Store
 
 LOG: Final = "eventual-log"
-"""Where it is, a node has such databases."""
+"""The name of the log directory, which exists only if the node has eventual databases."""
 SNAPSHOTS: Final = "eventual-snapshots"
 TERM: Final = 1
-"""Of every entry: this log has no elections."""
+"""The term of every entry, because this log has no elections."""
 RESTORED: Final = SnapshotMeta(2, TERM, b"")
 """A restored log begins after entry 1, so that :func:`recover` notices when its snapshot is damaged or missing."""
 
 
 def recover(store: Store, place: Path, options: LogOptions, files: Files | None) -> tuple[Log, SnapshotStore, int]:
-    """Fill an empty store. The log and the snapshots go on from there; the newest entry that a snapshot covers.
+    """Load an empty ``store`` from disk, and return the open log, the snapshot store and the last snapshot index.
 
     Raises CorruptionError.
     """
@@ -35,12 +35,13 @@ def recover(store: Store, place: Path, options: LogOptions, files: Files | None)
         covered = found.index if found is not None else 0
         if log.first_index > covered + 1:
             raise CorruptionError(
-                str(place / SNAPSHOTS), 0, f"the log begins at entry {log.first_index}, and no snapshot reaches so far"
+                str(place / SNAPSHOTS), 0, f"the log begins at entry {log.first_index}, and no snapshot reaches that far"
             )
         for index in range(max(covered + 1, log.first_index), log.last_index + 1):
             replay(store, log.entry(index)[0])
         if log.last_index < covered:
-            # A power cut took entries that the snapshot has. A new entry with such an index would never be replayed.
+            # A power cut lost entries that the snapshot covers. A new entry with one of their indexes would never be
+            # replayed.
             log.clear()
             log.append(covered, TERM, entry_of([], store.format))
             log.sync()
@@ -51,7 +52,7 @@ def recover(store: Store, place: Path, options: LogOptions, files: Files | None)
 
 
 def loaded(chunks: Iterable[bytes], now_ms: int) -> Store:
-    """The store in the content of a snapshot. Raises InvariantError, and what ``chunks`` raises."""
+    """Build a store from a snapshot's content. Raises InvariantError, and propagates errors from ``chunks``."""
     store = Store(bytes(REPLICA_BYTES), lambda: now_ms)
     load(store, chunks)
     store.keyspace.now_ms = now_ms
@@ -71,7 +72,10 @@ def install(store: Store, place: Path, files: Files) -> None:
 
 
 def looked_at(place: Path, files: Files, now_ms: int) -> Store:
-    """What a stopped node has. ``files`` get what a start writes. Raises CorruptionError, OSError, RaftKVError."""
+    """Load a stopped node's eventual databases. Recovery writes to ``files``, so pass an overlay to avoid changes.
+
+    Raises CorruptionError, OSError, RaftKVError.
+    """
     store = Store(bytes(REPLICA_BYTES), lambda: now_ms)
     log, _, _ = recover(store, place, LogOptions(), files)
     log.close()

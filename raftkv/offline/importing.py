@@ -1,7 +1,7 @@
-"""A file of Redis, of whichever kind, as one stream of what is to be done: keys, commands, and what was passed over.
+"""Reads any Redis data file as one stream of events: keys, commands and skipped items.
 
-Kinds: an RDB file; an append-only file, with or without an RDB in front; the directory of Redis 7's append-only files,
-or its manifest; standard input with the first two.
+The supported inputs are an RDB file, an append-only file with or without an RDB preamble, and a Redis 7 AOF directory
+or its manifest. The first two can also come from standard input.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ Event: TypeAlias = Piece | Replay | Skipped | Truncated | Library
 _Event = TypeVar("_Event", bound=Event)
 _AOF_STARTS: Final = (b"*", b"#")
 _BEFORE_COMMANDS: Final = ("aof-preamble", "aof-base")
-"""Facts of an RDB that was written for commands to follow it (Redis 4 to 6, and since 7)."""
+"""The auxiliary fields that mark an RDB as the start of an AOF (in Redis 4 to 6, and since Redis 7)."""
 
 
 def parse_databases(chosen: Iterable[str]) -> dict[int, int] | None:
-    """What --database was given: ``3`` or ``17:3``. Raises ValueError."""
+    """Parse --database values such as ``3`` or ``17:3`` into a source-to-target map. Raises ValueError."""
     databases: dict[int, int] = {}
     for text in chosen:
         source, _, target = text.partition(":")
         target = target or source
         if not (source.isdecimal() and target.isdecimal() and int(target) < DATABASES):
             raise ValueError(
-                f"--database {text}: give a database of the file, or it and one of 0 to {DATABASES - 1}: 17:3"
+                f"--database {text}: expected SOURCE or SOURCE:TARGET with a target of 0 to {DATABASES - 1}, such as 17:3"
             )
         databases[int(source)] = int(target)
     return databases or None
@@ -55,35 +55,36 @@ class ShardFile:
 
     path: Path
     owns: Callable[[int], bool] | None = None
-    """For a master of a Redis Cluster: whether a slot is its own. Keys of other slots are leftovers of a migration."""
+    """For a Redis Cluster master, tests whether it owns a slot. Keys in other slots are leftovers of a migration."""
 
 
 @dataclass(slots=True)
 class Import:
-    """Iterate for the events. Raises ImportedFileError; a file can be read again, a stream cannot."""
+    """An iterable of import events. Files can be iterated repeatedly, a stream only once. Raises ImportedFileError."""
 
     paths: tuple[Path, ...] = ()
     stream: Readable | None = None
     skip_unsupported: bool = False
     databases: Mapping[int, int] | None = None
-    """Which databases of the file are wanted, and where their keys go; None: all, and each where it is."""
+    """A map from the source databases to import to their targets. None imports all under the same numbers."""
     read_bytes: int = 0
-    """So far."""
     total_bytes: int = 0
-    """0 when it is not known."""
+    """The total input size, or 0 if it is unknown."""
     facts: dict[str, str] = field(default_factory=dict)
-    """What an RDB says of its writer."""
+    """The RDB's auxiliary fields, such as the Redis version."""
     replays: bool = False
-    """There are commands in it, which are to be run before anything of it counts (:mod:`raftkv.offline.loading`). Of a
-    file that was read once it is known from the beginning, of a stream from the first event on."""
+    """Whether the input has commands, which must be replayed before anything is imported (see ``AofLoader``).
+
+    This is known from the start for a file that was already read once, and from the first event for a stream.
+    """
     owned_slots: Mapping[Path, Callable[[int], bool] | None] = field(default_factory=dict)
     """See :attr:`ShardFile.owns`."""
     name: str = ""
-    """What messages call a temporary file."""
+    """The name used in messages instead of a temporary file's path."""
 
     @classmethod
     def of(cls, path: Path, *, skip_unsupported: bool = False, databases: Mapping[int, int] | None = None) -> Import:
-        """Raises ImportedFileError when there is no such file, or no manifest in the directory."""
+        """Create an import of a file or AOF directory. Raises ImportedFileError if the file or manifest is missing."""
         try:
             manifest = aof.manifest_of(path)
             paths = tuple(aof.parts(manifest)) if manifest is not None else (path,)
@@ -98,7 +99,7 @@ class Import:
     def of_shards(
         cls, files: Sequence[ShardFile], *, skip_unsupported: bool, databases: Mapping[int, int] | None
     ) -> Import:
-        """The copies of a running Redis, one after the other."""
+        """Create an import that reads, in order, the RDB files fetched from a running Redis."""
         return cls(
             tuple(file.path for file in files),
             skip_unsupported=skip_unsupported,
@@ -132,7 +133,10 @@ class Import:
         self.read_bytes = before + source.at
 
     def wanted(self, event: _Event) -> _Event | None:
-        """``event`` with its database here; None if nobody asked for that. Raises ImportedFileError when there is none."""
+        """Map ``event`` to its target database, or return None if its database was not selected.
+
+        Raises ImportedFileError if the database number is beyond raftkv's range and has no mapping.
+        """
         if not isinstance(event, Piece):
             return event
         if self.databases is not None:
@@ -140,14 +144,14 @@ class Import:
             return None if number is None else event._replace(database=number)
         if event.database >= DATABASES:
             raise ImportedFileError(
-                f"the file has keys in database {event.database}, raftkv has databases 0 to {DATABASES - 1}: say which you "
-                f"want, and where they go: --database {event.database}:0"
+                f"the file has keys in database {event.database}, raftkv has databases 0 to {DATABASES - 1}: map the ones you "
+                f"want, for example --database {event.database}:0"
             )
         return event
 
     @staticmethod
     def _to_be_replayed(event: _Event) -> _Event:
-        """Commands may move keys between databases, so that all are needed until the end."""
+        """Check that a key's database exists in raftkv. Commands may move keys, so none can be filtered out yet."""
         if isinstance(event, Piece) and event.database >= DATABASES:
             raise ImportedFileError(
                 f"commands follow keys of database {event.database}, and can only be run for 0 to {DATABASES - 1}: have Redis "
@@ -171,7 +175,7 @@ class Import:
                 raise ImportedFileError(f"{source.name} is empty")
             return
         if start not in _AOF_STARTS:
-            if has_rdb:  # Redis does not look at it, and redis-cli --rdb - ends with a mark of its connection
+            if has_rdb:  # Redis ignores trailing bytes, and redis-cli --rdb - appends an EOF marker
                 return
             raise source.wrong("it is neither an RDB nor an append-only file")
         if has_rdb and self.stream is not None and not self.replays:

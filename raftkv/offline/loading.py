@@ -1,8 +1,7 @@
-"""Commands of append-only files, run as Redis runs them when it starts.
+"""Replays the commands of append-only files into an in-memory keyspace, as Redis does at startup.
 
-Each was written for the time at which it ran, and later ones build on it: a key whose deadline has passed by today may
-have been given more time by the next line. So nothing expires before the end of the file, and only what is there then
-is imported.
+Each command ran in the past, and later commands depend on it: a key that has expired by now may have its TTL extended
+by the next command. So nothing expires during the replay, and only the final state is imported.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ _BEFORE_ALL_DEADLINES: Final = INT64_MIN
 
 
 class _AtStart(Context):
-    """Lives that are given in seconds begin now, though no deadline has passed yet."""
+    """A command context in which relative TTLs count from the wall clock while the keyspace expires nothing."""
 
     __slots__ = ("wall_ms",)
 
@@ -38,7 +37,7 @@ class _AtStart(Context):
 
 
 class Loaded:
-    """What is there after all that was taken."""
+    """An in-memory keyspace built from RDB keys and replayed commands, in which keys never expire."""
 
     def __init__(self, now_ms: int) -> None:
         self.keyspace = Keyspace()
@@ -46,10 +45,10 @@ class Loaded:
         self._context = _AtStart(self.keyspace, now_ms)
         self._runner = Runner()
         self.failed = 0
-        """Commands that were refused. They were when they were written, or they would not be in the file so."""
+        """The number of commands that returned an error during the replay."""
 
     def take(self, event: Piece | Replay | Library) -> None:
-        """Run commands, or add a key or a library of the RDB in front of them."""
+        """Replay commands, or add a key or function library from the RDB preamble."""
         if isinstance(event, Library):
             event = Replay(0, [[b"FUNCTION", b"LOAD", b"REPLACE", event.text]])
         if isinstance(event, Replay):
@@ -65,23 +64,23 @@ class Loaded:
     def _replay(self, database: int, argv: Argv) -> None:
         try:
             for one in translated(argv, self.keyspace[database]):
-                if not isinstance(one, Skipped):  # the reader of the file has told of that
+                if not isinstance(one, Skipped):  # the AOF reader has already reported it
                     self.run(database, one, self._context.wall_ms)
         except RaftKVError:
             self.failed += 1
 
     def run(self, database: int, argv: Argv, now_ms: int) -> None:
-        """One more command, at a later time. Raises CommandError."""
+        """Run one command at time ``now_ms``. Raises CommandError."""
         self._context.db_index, self._context.wall_ms = database, now_ms
         (reply,) = self._runner.run(self._context, (argv,))
         if isinstance(reply, RaftKVError):
             raise reply
 
     def functions(self) -> list[Library]:
-        """The libraries that were loaded."""
+        """Return the loaded function libraries."""
         return [Library(text) for text in self.keyspace.library.functions.values()]
 
     def content(self) -> Iterator[Piece]:
-        """Every key, also of those whose time has passed."""
+        """Yield every key, including those whose expiry time has passed."""
         for number, database in enumerate(self.keyspace.databases):
             yield from pieces(number, database)

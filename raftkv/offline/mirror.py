@@ -1,13 +1,14 @@
-"""What a Redis holds, kept up to date from its replication stream; and the commands that make a cluster hold the same.
+"""An in-memory mirror of a Redis server, fed by its replication stream, that emits commands to keep a cluster in sync.
 
-The stream cannot just be passed on. It is written for a replica that holds nothing else and lets nothing expire by itself,
-and a cluster is neither: FLUSHDB would take keys that never came from Redis, and a PERSIST that arrives a moment late would
-find its key gone. So every command runs here first, where nothing expires, and its effect goes on in one of two forms:
+The stream cannot simply be forwarded. It assumes a replica that has no other data and never expires keys itself, and
+neither is true of a cluster: FLUSHDB would delete keys that did not come from Redis, and a late PERSIST would find its
+key expired. So each command first runs on the mirror, where nothing expires, and its effect is forwarded in one of two
+forms:
 
-* the command itself, if it works on the keys that it names alone, and none of them is about to expire;
-* else the keys that it changed, whole, as they are at the end of the batch.
+* the command itself, if it touches only the keys that it names and none of them is about to expire;
+* otherwise, a full rewrite of the changed keys as they are at the end of the batch.
 
-The second form may be repeated, and does not depend on what the cluster holds: it also settles every doubt.
+A rewrite is idempotent and independent of the cluster's state, so it also resolves writes with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -27,33 +28,36 @@ from raftkv.store.rdb_reader import Library, Skipped, UnsupportedError
 from raftkv.store.rebuild import Piece, commands, cut, elements_of
 
 Place: TypeAlias = tuple[int, bytes]
-"""A database of the cluster and a key; or LIBRARIES and the name of a library of functions."""
+"""A (target database, key) pair, or (LIBRARIES, function library name)."""
 Step: TypeAlias = tuple[int, Argv]
-"""A command, and its database."""
+"""A (target database, command) pair."""
 
 LIBRARIES: Final = -1
 _NOT_PASSED_ON: Final = frozenset({"COPY", "EVAL", "EVALSHA", "FCALL", "MOVE", "SORT"})
-"""They may use keys that they do not name, or those of another database."""
+"""Commands that may touch keys that they do not name, or keys in another database."""
 
 
 @dataclass(slots=True)
 class Batch:
-    """What some commands of the stream have come to."""
+    """The accumulated effect of a run of replicated commands."""
 
     soon_ms: int
-    """A key that expires before this may be gone in the cluster when the batch gets there."""
+    """Keys that expire before this time may be gone from the cluster by the time the batch arrives."""
     steps: list[Step] = field(default_factory=list)
     valid_until_ms: int = INT64_MAX
-    """The steps have their effect only if they run before this: the first deadline of their keys."""
+    """The earliest expiry among the steps' keys. The steps are correct only if they run before this time."""
     whole: set[Place] = field(default_factory=set)
-    """To be written whole after the steps."""
+    """The keys to rewrite in full after the steps."""
     changed: set[Place] = field(default_factory=set)
     writes: int = 0
-    """Commands that changed something, but for those by which Redis removes what has expired."""
+    """The number of commands that changed data, not counting Redis's deletions of expired keys."""
 
 
 class Mirror:
-    """``databases``: which ones of Redis are wanted, and where they go, no two to the same; None: all."""
+    """The mirror of one Redis master.
+
+    ``databases`` maps each source database to import to a distinct target. None imports all databases.
+    """
 
     def __init__(self, databases: Mapping[int, int] | None, now_ms: int) -> None:
         self._wants_all = databases is None
@@ -63,7 +67,7 @@ class Mirror:
         self.clear(now_ms)
 
     def clear(self, now_ms: int) -> None:
-        """Forget everything, before a new copy is loaded."""
+        """Discard all data before a new full copy is loaded."""
         self._loaded = Loaded(now_ms)
         self._keyspace = self._loaded.keyspace
         for source, target in self._targets.items():
@@ -77,15 +81,15 @@ class Mirror:
         if source >= len(databases):
             if self._wants_all:
                 raise RaftKVError(
-                    f"Redis uses database {source}, raftkv has databases 0 to {DATABASES - 1}: say which you want, and "
-                    f"where they go: --database {source}:0"
+                    f"Redis uses database {source}, raftkv has databases 0 to {DATABASES - 1}: map the ones you want, "
+                    f"for example --database {source}:0"
                 )
             databases += [Database(self._keyspace) for _ in range(source + 1 - len(databases))]
         return databases[source]
 
     # ------------------------------------------------------------ from Redis
     def load(self, event: Piece | Library) -> None:
-        """A part of the first copy. Raises RaftKVError."""
+        """Load a key or library from the initial RDB copy. Raises RaftKVError."""
         if isinstance(event, Piece):
             self._database(event.database)
         self._loaded.take(event)
@@ -95,9 +99,9 @@ class Mirror:
             raise RaftKVError(f"raftkv cannot load '{shown(name)}' as Redis has it: remove it there, and try again")
 
     def run(self, source: int, argv: Argv, now_ms: int, batch: Batch) -> list[Skipped]:
-        """Add the effect of a command to ``batch``, but for what is returned. Raises UnsupportedError.
+        """Run a command and add its effect to ``batch``. Return the unsupported parts that were skipped.
 
-        ``now_ms`` is Redis' time.
+        ``now_ms`` is the time on the Redis server. Raises UnsupportedError.
         """
         left_out: list[Skipped] = []
         wrote = False
@@ -109,14 +113,14 @@ class Mirror:
                     wrote |= self._run(source, one, now_ms, batch)
         except CommandError as error:
             raise UnsupportedError(
-                f"Redis did '{shown(b' '.join(argv[:2]))}', and raftkv answers: {error}; --skip-unsupported leaves such "
+                f"Redis ran '{shown(b' '.join(argv[:2]))}', and raftkv replies: {error}; --skip-unsupported leaves such "
                 "commands out, and names them"
             ) from None
         batch.writes += wrote or bool(left_out)
         return left_out
 
     def _run(self, source: int, argv: Argv, now_ms: int, batch: Batch) -> bool:
-        """Whether it counts as a write. Raises CommandError."""
+        """Run one translated command, and return whether it counts as a write. Raises CommandError."""
         database, libraries = self._database(source), self._keyspace.library.functions
         changed = self._changed
         changed.clear()
@@ -139,7 +143,8 @@ class Mirror:
         if command.name in _NOT_PASSED_ON or until_ms <= batch.soon_ms or not self._is_plain(named, absent, batch):
             batch.whole |= changed
             return wrote
-        # The cluster may have a key of its own by a name that is new to Redis; and Redis before 7 sends relative times.
+        # Delete keys that are new to Redis first, in case the cluster has its own. Add absolute expiries, because Redis
+        # before 7 sends relative ones.
         steps = [[b"DEL", *absent], argv] if absent else [argv]
         for key, old, new in zip(keys, deadlines, after, strict=True):
             if new not in (old, INT64_MAX) and b"%d" % new != argv[-1]:
@@ -149,7 +154,7 @@ class Mirror:
         return wrote
 
     def _is_plain(self, named: set[tuple[int | None, bytes]], absent: list[bytes], batch: Batch) -> bool:
-        """Whether the command that has just run will find in the cluster what it found here."""
+        """Return whether the command that just ran will see the same data in the cluster as it saw in the mirror."""
         changed = self._changed
         return changed <= named and batch.whole.isdisjoint(named) and {key for _, key in changed}.issuperset(absent)
 
@@ -167,13 +172,13 @@ class Mirror:
 
     @property
     def size(self) -> int:
-        """Keys that are wanted."""
+        """The number of keys in the selected databases."""
         return sum(self._database(source).size for source in self._targets)
 
     def whole(self, places: Iterable[Place]) -> Iterator[Step]:
-        """What makes these as they are here, whatever they were."""
+        """Yield commands that overwrite the given keys and libraries with their state in the mirror."""
         places = sorted(places)
-        # All libraries go before any comes: a function may have moved from one to another.
+        # Delete all libraries before loading any, because a function may have moved between libraries.
         yield from ((LIBRARIES, [b"FUNCTION", b"DELETE", name]) for target, name in places if target == LIBRARIES)
         for target, key in places:
             if target == LIBRARIES:
@@ -223,11 +228,13 @@ class MirrorUnion:
 
     @property
     def size(self) -> int:
-        """Keys that are wanted."""
+        """The number of keys in the selected databases, summed over the mirrors."""
         return sum(mirror.size for mirror in self.mirrors)
 
     def whole(self, places: Iterable[Place]) -> Iterator[Step]:
-        """As :meth:`Mirror.whole`."""
+        """Yield commands that overwrite the given keys and libraries with their state in the first mirror that has
+        them.
+        """
         rest = set(places)
         shares = []
         for mirror in self.mirrors[:-1]:

@@ -1,8 +1,8 @@
-"""A point in a cluster's history as a state in memory: out of a backup, an archive, a snapshot or a stopped node.
+"""Loads a point in a cluster's history into memory from a backup, an archive, a snapshot or a stopped node.
 
-Entries go through the same :meth:`StateMachine.apply` as on every replica, so what comes out is what the replicas had.
-Not compared on the way are the leader's digests (:mod:`raftkv.machine.audit`): with which interval they were
-taken is a setting of that cluster. The keys of the whole state must fit into memory.
+Entries go through the same :meth:`StateMachine.apply` as on a replica, so the result is the state that the replicas
+had. The leader's digests (:mod:`raftkv.machine.audit`) are not verified, because their interval is a setting of the
+original cluster. The whole state must fit in memory.
 """
 
 from __future__ import annotations
@@ -41,18 +41,18 @@ if TYPE_CHECKING:
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 SECONDS_DIGITS_MAX = 12
 INDEX_DIGITS_MAX = 20
-"""As in the names of files: an index has 64 bits."""
+"""The digits of a 64-bit index, as in file names."""
 READ_ENTRIES = 256
-"""Read from a log at a time."""
+"""The number of entries read from a log at a time."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Which point is wanted; neither: the newest there is."""
+    """The requested restore point, by index or by time. With neither, the newest point."""
 
     index: int | None = None
     stamp_ms: int | None = None
-    """The last entry stamped at or before it."""
+    """Selects the last entry whose timestamp is at or before this time."""
 
     def __post_init__(self) -> None:
         if self.index is not None and self.stamp_ms is not None:
@@ -64,7 +64,7 @@ class Target:
         return "the newest point" if self.stamp_ms is None else show_time(self.stamp_ms)
 
     def includes(self, entry: Archived) -> bool:
-        """Whether ``entry`` belongs to what is wanted."""
+        """Return whether ``entry`` is at or before the target."""
         if self.index is not None:
             return entry.index <= self.index
         return self.stamp_ms is None or entry.stamp_ms <= self.stamp_ms
@@ -79,16 +79,16 @@ class Point:
 
     source: str
     cluster_id: str
-    """Empty when the source does not say (a bare snapshot file)."""
+    """Empty if the source is a bare snapshot file, which has no cluster id."""
     index: int
     term: int
     machine: StateMachine
     note: str = ""
-    """What whoever uses it should know."""
+    """A caveat about this state to show to the user."""
     eventual: Store | None = None
     """The eventual databases of a stopped node or a backup; archives and snapshot files do not hold them."""
     eventual_id: str = ""
-    """Identifies the backup that they come from."""
+    """Identifies the backup that the eventual databases came from."""
 
     @property
     def left_out(self) -> tuple[int, ...]:
@@ -97,16 +97,16 @@ class Point:
 
     @property
     def databases(self) -> list[Database]:
-        """All of them."""
+        """All databases, including the eventual ones."""
         views = {} if self.eventual is None else self.eventual.views
         return [views.get(number, one) for number, one in enumerate(self.machine.keyspace.databases)]
 
 
 def parse_time(text: str) -> int:
-    """Milliseconds since the Unix epoch of ``2026-11-21T14:03:07.25Z`` (any offset) or of seconds since the epoch.
+    """Parse ``2026-11-21T14:03:07.25Z`` (with any UTC offset), or Unix seconds, into Unix milliseconds.
 
-    What is less than one counts for nothing: an entry stamped later is after that time. Raises RaftKVError, also for a
-    time without an offset: whose noon it is must not be guessed.
+    Fractions of a millisecond are rounded down. Raises RaftKVError for an invalid time, including one without a time
+    zone.
     """
     whole, _, fraction = text.partition(".")
     if whole.isdecimal() and len(whole) <= SECONDS_DIGITS_MAX and (not fraction or fraction.isdecimal()):
@@ -114,16 +114,16 @@ def parse_time(text: str) -> int:
     try:
         found = datetime.fromisoformat(text)
     except ValueError:
-        raise RaftKVError(f"{text!r} is no time; write 2026-11-21T14:03:07Z, or seconds since the epoch") from None
+        raise RaftKVError(f"{text!r} is not a time; write 2026-11-21T14:03:07Z, or seconds since the epoch") from None
     if found.tzinfo is None:
         raise RaftKVError(
-            f"{text!r} does not say of which zone; write {found.isoformat()}Z for UTC, or an offset such as +01:00"
+            f"{text!r} has no time zone; write {found.isoformat()}Z for UTC, or an offset such as +01:00"
         )
     return (found - EPOCH) // timedelta(milliseconds=1)
 
 
 def parse_index(text: str) -> int | None:
-    """The index that ``text`` is; None when it is something else. Raises RaftKVError for one that no log gets to."""
+    """Parse an index, or return None if ``text`` is not all digits. Raises RaftKVError if it is too long."""
     if not (text.isascii() and text.isdigit()):
         return None
     if len(text) > INDEX_DIGITS_MAX:
@@ -132,7 +132,10 @@ def parse_index(text: str) -> int | None:
 
 
 def parse_point(text: str) -> tuple[str, Target]:
-    """(path, point) of ``PATH``, ``PATH@index`` or ``PATH@time``; digits alone are an index. Raises RaftKVError."""
+    """Split ``PATH``, ``PATH@index`` or ``PATH@time`` into (path, target). Digits alone mean an index.
+
+    Raises RaftKVError.
+    """
     path, at, point = text.rpartition("@")
     if not at:
         return text, NEWEST
@@ -143,9 +146,9 @@ def parse_point(text: str) -> tuple[str, Target]:
 
 
 def load_point(text: str, files: Files | None = None) -> Point:
-    """A backup, a snapshot file, the data directory of a stopped node, or an archive with or without ``@point``.
+    """Load the state from a backup, a snapshot file, a stopped node's directory, or an archive (``PATH[@point]``).
 
-    Raises RaftKVError that says why there is no such state.
+    Raises RaftKVError if the state cannot be loaded.
     """
     files = files or OsFiles()
     path, target = (text, NEWEST) if files.exists(text) else parse_point(text)
@@ -175,13 +178,13 @@ def _is_file(files: Files, path: str) -> bool:
 
 def _without_target(found: Point, target: Target) -> Point:
     if target != NEWEST:
-        raise RaftKVError(f"{found.source} is one point; only an archive can be asked for {target}")
+        raise RaftKVError(f"{found.source} holds a single point; selecting {target} requires an archive")
     return found
 
 
 # ------------------------------------------------------------------ backups and archives
 def of_backup(path: str, files: Files | None = None) -> Point:
-    """The state in a backup. Raises RaftKVError."""
+    """Load the state in a backup. Raises RaftKVError."""
     files = files or OsFiles()
     with told(path):
         file = files.open_read(path)
@@ -207,9 +210,9 @@ def _of_backup(backup: Backup, path: str) -> Point:
 
 
 def of_archive(path: str, target: Target = NEWEST, files: Files | None = None, aborts: Aborts | None = None) -> Point:
-    """The state at a point of an archive, from its newest base before it on. Raises RaftKVError.
+    """Load the state at ``target`` from an archive, starting at the nearest base backup. Raises RaftKVError.
 
-    ``aborts`` holds abort records that may not be archived yet, and gets those that are.
+    ``aborts`` supplies abort records that may not be archived yet. Archived abort records are added to it.
     """
     files = files or OsFiles()
     with told(path):
@@ -226,12 +229,12 @@ def _start(base: BaseFile | None, cluster_id: str, path: str, files: Files) -> P
     except RaftKVError as error:
         raise RaftKVError(f"{error.message}; {DAMAGED_BASE}") from error
     if found.cluster_id != cluster_id:
-        raise RaftKVError(f"{base.path} is of cluster {found.cluster_id!r}, the entries beside it of {cluster_id!r}")
+        raise RaftKVError(f"{base.path} belongs to cluster {found.cluster_id!r}, but the archived entries belong to {cluster_id!r}")
     return found
 
 
 def of_backup_and_archive(backup: str, archive: str, target: Target = NEWEST, files: Files | None = None) -> Point:
-    """The state of a backup, and the entries of an archive after it. Raises RaftKVError."""
+    """Load a backup and apply the archived entries that follow it. Raises RaftKVError."""
     files = files or OsFiles()
     with told(archive):
         found = ranges(archive, files)
@@ -239,13 +242,13 @@ def of_backup_and_archive(backup: str, archive: str, target: Target = NEWEST, fi
     for one in found:
         if one.cluster_id != start.cluster_id:
             raise RaftKVError(
-                f"{backup} is of cluster {start.cluster_id!r}, {archive} of {one.cluster_id!r}: they do not go together"
+                f"{backup} belongs to cluster {start.cluster_id!r}, {archive} to {one.cluster_id!r}: they do not go together"
             )
     early = target.index is not None and target.index < start.index
     early = early or (target.stamp_ms is not None and target.stamp_ms < start.machine.stamp_ms)
     if early:
         raise RaftKVError(
-            f"{target} is before {backup}, which is of entry {start.index} ({show_time(start.machine.stamp_ms)}); take an older "
+            f"{target} is before {backup}, which was taken at entry {start.index} ({show_time(start.machine.stamp_ms)}); take an older "
             "backup, or the archive alone"
         )
     if target.index == start.index:
@@ -254,9 +257,9 @@ def of_backup_and_archive(backup: str, archive: str, target: Target = NEWEST, fi
 
 
 def _run_after(start: Point, archive: str, found: list[Range], target: Target, files: Files) -> Run:
-    """The newest run that goes on from ``start`` and has the target.
+    """Return the newest run that continues from ``start`` and contains ``target``.
 
-    Raises RaftKVError when there is a gap before it.
+    Raises RaftKVError if there is a gap before the target.
     """
     known = {one.run.number: one for one in found}
     held = "; ".join(map(str, found)) or "nothing"
@@ -267,12 +270,12 @@ def _run_after(start: Point, archive: str, found: list[Range], target: Target, f
         if target.index is not None and target.index > run.last:
             continue
         if target.stamp_ms is not None:
-            one = known.get(run.number) or header_of(files, run.entries[-1].path)  # no point of its own without a base
+            one = known.get(run.number) or header_of(files, run.entries[-1].path)  # a run without a base has no range
             if target.stamp_ms > one.last_stamp_ms:
                 continue
         if target == NEWEST and any(later.last > run.last for later in everything if later.number > run.number):
             raise RaftKVError(
-                f"{archive} has a gap after entry {run.last}, which {start.source} does not lead over; it holds {held}. "
+                f"{archive} has a gap after entry {run.last}, which {start.source} does not bridge; it holds {held}. "
                 f"--to-index {run.last} stops before the gap; {archive} without {start.source} gets to the newest point"
             )
         return run
@@ -297,7 +300,7 @@ def _apply(start: Point, source: str, entries: Iterator[Archived], target: Targe
         if not target.includes(entry):
             if not machine.stamp_ms and target.stamp_ms is not None:
                 raise RaftKVError(
-                    f"{target} is before {source}, whose first entry with a time is of {show_time(entry.stamp_ms)}"
+                    f"{target} is before {source}, whose first timestamp is {show_time(entry.stamp_ms)}"
                 )
             break
         index, term = entry.index, entry.term
@@ -320,7 +323,7 @@ def _of_node(path: str, files: Files) -> Point:
     with DataDirectory.open_stopped(path, files) as directory:
         if lost := directory.lost_log:
             raise RaftKVError(
-                f"{directory.log_path}: {lost}; what is left is the snapshots in {directory.snapshot_path}, each a point by itself"
+                f"{directory.log_path}: {lost}; only the snapshots in {directory.snapshot_path} remain; each can be loaded directly"
             )
         layer = OverlayFiles(files)
         try:
@@ -334,7 +337,7 @@ def _of_node(path: str, files: Files) -> Point:
                     start.index, start.term = newest.index, newest.term
                 if holding.last_index > start.index:
                     start.note = (
-                        f"entries {start.index + 1} to {holding.last_index} of {path} are taken as they stand in its log: the "
+                        f"entries {start.index + 1} to {holding.last_index} of {path} are taken from its log as they are: the "
                         "last ones may never have been committed"
                     )
                     aborts = Aborts()

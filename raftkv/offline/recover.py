@@ -1,15 +1,14 @@
-"""``raftkv recover``: what the data directory of a stopped node holds, and a new cluster out of it (loss of quorum).
+"""``raftkv recover``: inspect a stopped node's data directory, and form a new cluster from it after loss of quorum.
 
-Looking goes through a layer that keeps all changes to itself, so that nothing on the disk changes. A recovery takes
-three steps, each durable before the next, in an order that leaves no moment in which a crash does harm:
+Inspection uses an in-memory overlay, so the disk is not modified. Recovery has three steps, each durable before the
+next, ordered so that a crash at any moment is safe:
 
-1. the identity says that the data is on its way to another cluster: from now on no node starts on it, as a member of
-   neither cluster, and this command can be run again;
-2. the log gets the configuration in which this node is the only member (:mod:`raftkv.consensus.survivor`);
-3. the identity says that the data has arrived.
+1. Mark the identity as moving to a new cluster. No node can then start on the directory, and the command can be rerun.
+2. Append a configuration in which this node is the only member (:mod:`raftkv.consensus.survivor`).
+3. Mark the move as finished in the identity.
 
-The other way round, a crash after the log was written would leave a node that elects itself under the *old* cluster's
-id, beside old members that come back.
+If the log were written first, a crash could leave a node that elects itself under the *old* cluster id while old
+members come back.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ class SnapshotReport:
     term: int
     size_bytes: int
     age_s: float | None
-    """Since it was written; None when the file system does not say."""
+    """Seconds since the file was written, or None if the file system does not report it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +58,7 @@ class LogReport:
 
 @dataclass(frozen=True, slots=True)
 class MemberReport:
-    """A member by the newest configuration."""
+    """A member in the newest configuration."""
 
     node_id: str
     address: str
@@ -69,38 +68,38 @@ class MemberReport:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What one survivor holds. The first two fields are what survivors are compared by; None when that is not known."""
+    """The state of one surviving node. Compare survivors by ``last_term`` and ``last_index`` (None if unknown)."""
 
     last_term: int | None
     last_index: int | None
     node_id: str
     cluster_id: str
     next_cluster_id: str
-    """Not empty: a recovery into this cluster was interrupted."""
+    """The target cluster of an interrupted recovery, or empty."""
     disk_id: str
     log: LogReport | None
-    """None when it is damaged."""
+    """None if the log is corrupt."""
     snapshot: SnapshotReport | None
     configuration_index: int
-    """Log entry of the newest configuration; 0 when neither log nor snapshot has one."""
+    """The index of the newest configuration, or 0 if neither the log nor the snapshot has one."""
     members: tuple[MemberReport, ...]
     is_member: bool
-    """Whether the newest configuration has this node, with this disk; True also when there is none."""
+    """Whether the newest configuration includes this node and disk. Also True if there is no configuration."""
     others: tuple[MemberReport, ...]
-    """The members that a new cluster gives up."""
+    """The members that the new cluster will drop."""
     damage: tuple[str, ...]
-    """What does not verify, by file."""
+    """One message per corrupt file."""
     unusable: str
-    """Why no cluster can be made of it, and what to do; empty if one can."""
+    """Why the directory cannot form a new cluster and what to do instead, or empty if it can."""
 
 
 class StoppedNode:
-    """The data directory of a node that does not run, locked. A context manager."""
+    """The locked data directory of a stopped node. A context manager."""
 
     def __init__(self, path: str, now_s: float, files: Files | None = None) -> None:
-        """Lock it and look at it; ``now_s`` is the time since the Unix epoch.
+        """Lock and inspect the directory. ``now_s`` is the current Unix time.
 
-        Raises RaftKVError when there is no node's data, another process uses it, or the system refuses.
+        Raises RaftKVError if it is not a data directory, is in use, or cannot be accessed.
         """
         self._files = files or OsFiles()
         self._now_s = now_s
@@ -118,7 +117,7 @@ class StoppedNode:
             raise
 
     def close(self) -> None:
-        """Let others use the directory. Idempotent."""
+        """Release the lock. Idempotent."""
         self._directory.close()
 
     def __enter__(self) -> Self:
@@ -129,13 +128,13 @@ class StoppedNode:
     ) -> None:
         self.close()
 
-    # ------------------------------------------------------------ looking
+    # ------------------------------------------------------------ inspection
     def _look(self) -> Report:
         aside = self._directory.identity.aside
         if aside:
             raise RaftKVError(
-                f"a repair of {self._directory.path} was interrupted: run raftkv repair on it, which finishes it, then look into "
-                f"what was damaged with --data {join(self._directory.path, aside)}"
+                f"a repair of {self._directory.path} was interrupted: run raftkv repair on it, which finishes it, then inspect "
+                f"the damaged data with --data {join(self._directory.path, aside)}"
             )
         files = OverlayFiles(self._files)
         try:
@@ -147,7 +146,7 @@ class StoppedNode:
             except CorruptionError as error:
                 return self._report(None, newest, None, [*damage, str(error)], _unusable_log(error, newest))
             newest_index = newest.index if newest else 0
-            # What the directory says is of the disk: the layer has a log now.
+            # lost_log checks the real disk, because opening the log has just created one in the overlay.
             if lost := self._directory.lost_log or never_held_a_term(log, newest_index):
                 damage.append(f"{log.directory}: {lost}")
             try:
@@ -155,7 +154,7 @@ class StoppedNode:
             except (InvariantError, CorruptionError) as error:
                 return self._report(log, newest, None, damage, f"{_text(error)}; {OTHER_SURVIVOR}")
             unusable = (
-                "" if holding.last_index else "the directory holds no entry and no snapshot: nothing to go on with"
+                "" if holding.last_index else "the directory holds no entry and no snapshot: there is nothing to recover"
             )
             return self._report(log, newest, holding, damage, unusable)
         finally:
@@ -168,7 +167,7 @@ class StoppedNode:
         configuration = holding.configuration if holding else Configuration()
         given_up = configuration
         if holding and identity.next_cluster_id and configuration.ids == (identity.node_id,):
-            given_up = holding.before  # the configuration of the recovery that was interrupted is there already
+            given_up = holding.before  # the interrupted recovery already wrote its configuration
         own = configuration.get(identity.node_id)
         return Report(
             last_term=holding.last_term if holding else None,
@@ -197,9 +196,9 @@ class StoppedNode:
 
     # ------------------------------------------------------------ recovering
     def new_cluster_id(self, wanted: str, random: str) -> str:
-        """The new cluster's id: what was asked for, what an interrupted recovery began with, or ``c-`` and ``random``.
+        """Return the new cluster's id: ``wanted``, else the id of an interrupted recovery, else ``c-`` plus ``random``.
 
-        Raises ConfigError on one that cannot be.
+        Raises ConfigError if the id is invalid or equals the old one.
         """
         chosen = wanted or self.report.next_cluster_id or f"c-{random}"
         kind = SETTINGS["cluster_id"].kind
@@ -217,23 +216,23 @@ class StoppedNode:
             )
 
     def refuse(self, *, even_if_not_a_member: bool) -> None:
-        """Raise RaftKVError when no cluster can, or should, be made of this directory."""
+        """Raise RaftKVError if this directory cannot or should not become a new cluster."""
         report = self.report
         if report.unusable:
             raise RaftKVError(report.unusable)
         if not report.is_member and not even_if_not_a_member:
             raise RaftKVError(
-                f"{report.node_id} (disk {report.disk_id or 'without an id'}) is no member by the newest configuration that "
-                f"it holds (entry {report.configuration_index}): it was removed, or never fully added, and what it has is "
+                f"{report.node_id} (disk {report.disk_id or 'without an id'}) is not a member of the newest configuration that "
+                f"it holds (entry {report.configuration_index}): it was removed, or never fully added, and its data is "
                 "old or partial; recover another survivor. If there is none: --even-if-not-a-member"
             )
 
     def recover(self, cluster_id: str, new_disk_id: str) -> int:
-        """Make the directory that of the only member of cluster ``cluster_id``; the log entry that says so.
+        """Make this node the only member of cluster ``cluster_id``, and return the new configuration's index.
 
-        ``new_disk_id`` is for a directory without a disk id, or one whose disk was removed. Raises RaftKVError; then
-        the old cluster is as it was, or the same can be run again (the message says so). ConfigError when it is that
-        cluster's already, as after a recovery that was done and is run again.
+        ``new_disk_id`` is used if the directory has no disk id or its disk was removed from the cluster. After a
+        RaftKVError, either nothing changed or the command can be rerun, as the message explains. Raises ConfigError if
+        the directory already belongs to ``cluster_id``, for example when a completed recovery is rerun.
         """
         self._refuse_own_cluster(cluster_id)
         report, directory = self.report, self._directory

@@ -1,8 +1,8 @@
-"""Damage: what a node's directory has lost, and setting it aside so that the others take the node back.
+"""Diagnoses a damaged data directory and moves its data aside, so that the node's peers can readmit it.
 
-By itself at the start (setting ``repair``), or by ``raftkv repair``. What happens then between the nodes is
-in :mod:`raftkv.consensus.readmission`, the order on the disk in :mod:`persistence.directory`;
-docs/repair.md is the operator's page.
+This runs automatically at startup (setting ``repair``) or through ``raftkv repair``. See
+:mod:`raftkv.consensus.readmission` for the protocol between nodes, :mod:`persistence.directory` for the order of disk
+operations, and docs/repair.md for the operator's guide.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from raftkv.consensus.soundness import UnsoundError, check_sound, sound_log
 from raftkv.errors import InvariantError, RaftKVError
 
 KEPT: Final = 2
-"""Directories with damaged content that are kept; older ones are deleted."""
+"""The number of ``damaged-N`` directories kept. Older ones are deleted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """``offset`` is None when all of the file, or something that is not there, is meant."""
+    """One damaged location. ``offset`` is None if the whole file is affected or missing."""
 
     file: str
     offset: int | None
@@ -43,7 +43,7 @@ class Damage:
 
 @dataclass(frozen=True, slots=True)
 class KnownMember:
-    """A member by the newest configuration that could be read, which need not be the newest."""
+    """A member in the newest readable configuration, which may be out of date."""
 
     node_id: str
     address: str
@@ -52,33 +52,33 @@ class KnownMember:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What a directory has lost, and what can still be read of it."""
+    """The diagnosis of a data directory: the damage found, and the data that is still readable."""
 
     path: str
     node_id: str
     cluster_id: str
     disk_id: str
     unsound: str
-    """Why no node may go on with it as it is; empty if one may."""
+    """Why a node must not start on the directory as it is, or empty if it may."""
     damage: tuple[Damage, ...]
     entries: int
-    """That verify, also after the damage, and also such that were replaced later."""
+    """The number of valid entry records, including those after the damage and those later overwritten."""
     first_index: int
     last_index: int
     snapshot_index: int
-    """Last entry in the newest valid snapshot; 0: there is none."""
+    """The index of the newest valid snapshot, or 0 if there is none."""
     members: tuple[KnownMember, ...]
     addresses: dict[str, str]
-    """Where other members were, by all configurations that could be read."""
+    """The addresses of the other members, from all readable configurations."""
 
     @property
     def helpers(self) -> tuple[str, ...]:
-        """The other voters, one of which has to take this node back."""
+        """The other voters, one of which must readmit this node."""
         return tuple(one.node_id for one in self.members if one.voter and one.node_id != self.node_id)
 
 
 def examine(directory: DataDirectory, files: Files | None = None) -> Finding:
-    """Read all of it, and change nothing. Raises UnknownVersionError for another program's files, and OSError."""
+    """Diagnose a directory without modifying it. Raises UnknownVersionError for unsupported formats, or OSError."""
     layer = OverlayFiles(files or OsFiles())
     try:
         store = SnapshotStore(directory.snapshot_path, layer)
@@ -107,7 +107,7 @@ def _gaps(log: str, files: Files) -> Iterator[Damage]:
 def _is_there(log: str, files: Files) -> bool:
     try:
         files.listdir(log)
-    except FileNotFoundError:  # nothing, or a link to what is not mounted
+    except FileNotFoundError:  # missing, or a link into an unmounted file system
         return False
     return True
 
@@ -151,41 +151,42 @@ def _entries(log: str, files: Files) -> Iterator[tuple[Record, bytes]]:
 
 
 def refuse_alone(finding: Finding, peers: Mapping[str, str]) -> None:
-    """Raise RaftKVError when there is nobody who could give the node what it lost. ``peers``: of the settings."""
+    """Raise RaftKVError if no other voter could restore the node's data. ``peers`` comes from the settings."""
     others = finding.helpers if finding.members else tuple(one for one in peers if one != finding.node_id)
     if not others:
         raise RaftKVError(
-            f"{finding.unsound}. {finding.node_id} is the only voter by all that can be read of its log: nobody else has what is "
-            "damaged. Restore a backup (raftkv restore) or a copy of the directory, or go on with what is intact (raftkv "
+            f"{finding.unsound}. {finding.node_id} is the only voter according to the readable part of its log: no other node has the "
+            "damaged data. Restore a backup (raftkv restore) or a copy of the directory, or continue with the intact data (raftkv "
             "recover, docs/recovery.md). Nothing was changed"
         )
 
 
 def set_aside(directory: DataDirectory, finding: Finding, new_disk_id: str) -> str:
-    """Move what there is away, and make the node one that waits to be taken back; the path where the old content is.
+    """Move the node's data aside so that the node waits for readmission, and return the data's new path.
 
-    Raises PersistenceError or OSError; then it is as it was, or the next start (or ``raftkv repair``) finishes it.
+    Raises PersistenceError or OSError; then either nothing changed, or the next start or ``raftkv repair`` completes
+    the move.
     """
     for one in (directory.log_path, directory.snapshot_path):
-        if Path(one).is_mount():  # said before anything is begun: nobody could finish it
+        if Path(one).is_mount():  # check first: a move of a mount point could never be completed
             raise DirectoryError(
                 f"{finding.unsound}. {one} is a mount point, and cannot be set aside: unmount it, keep what is on it, and run "
                 f"raftkv repair {directory.path}; then mount an empty file system there. Nothing was changed"
             )
     path = directory.set_aside(new_disk_id, json.dumps(asdict(finding), indent=1).encode())
     for old in directory.asides()[:-KEPT]:
-        shutil.rmtree(old, ignore_errors=True)  # what stays of it is deleted the next time
+        shutil.rmtree(old, ignore_errors=True)  # anything left over is deleted next time
     return path
 
 
 class StoppedNode:
-    """The data directory of a node that does not run, locked, and what it has lost. A context manager."""
+    """The locked data directory of a stopped node, with its diagnosis. A context manager."""
 
     def __init__(self, path: str, files: Files | None = None) -> None:
-        """Raises RaftKVError when there is no node's data, another process uses it, or the system refuses.
+        """Lock and diagnose the directory, first completing any interrupted :func:`set_aside`.
 
-        Finishes what an interrupted :func:`set_aside` had begun: then ``aside`` is not empty, and nothing is left to
-        do.
+        If a move was completed, ``aside_path`` is set and the repair is done. Raises RaftKVError if ``path`` is not a
+        data directory, is in use, or cannot be accessed.
         """
         self.aside = ""
         self._path = path
@@ -201,7 +202,7 @@ class StoppedNode:
                 raise
 
     def set_aside(self, new_disk_id: str) -> None:
-        """:func:`set_aside`, and where its content is now, in ``aside``. Raises RaftKVError."""
+        """Move the data aside and store its new path in ``aside_path``. Raises RaftKVError."""
         with self._explained():
             self.aside = set_aside(self._directory, self.finding, new_disk_id)
 
@@ -222,7 +223,7 @@ class StoppedNode:
 
 
 def known_members(directory: DataDirectory) -> dict[str, str]:
-    """Where the others were, by the report of the newest damage; empty when nothing of it can be read any more."""
+    """Return the peers' addresses from the newest damage report, or an empty dict if it is unreadable."""
     found = {}
     with suppress(OSError, ValueError, TypeError, AttributeError, KeyError):
         for node_id, address in json.loads(directory.notes())["addresses"].items():

@@ -1,22 +1,22 @@
-"""A fresh data directory out of a point in a cluster's history: the beginning of a new cluster.
+"""Creates the data directory of a new cluster from a point in an old cluster's history.
 
-The directory is created under an identity that says "on its way to the new cluster": no node starts on it until
-state and log are complete and durable, and the last step says that it has arrived. What stands in it:
+The identity is marked as moving to the new cluster until the snapshot and log are durable, so no node can start on an
+incomplete directory. The directory contains:
 
-* one snapshot, the state after the point's entry, with the new members as its configuration. The members' disks are not
-  in it (the leader registers them when it meets them), so that it is the same on every node that is restored alike;
-* a log that goes on from it: the hard state with the point's term, without a vote, and two empty entries that carry
-  the point's index and term, as a survivor's log has them (:mod:`raftkv.consensus.survivor`);
-* the eventual databases, if the source holds them, with their stamps. A node draws a new replica id at each start, so
-  it never issues one of those stamps again.
+* One snapshot of the restored state, with the new members as its configuration. It has no disk ids (the leader
+  registers them on first contact), so it is identical on every node restored from the same point.
+* A log that continues from the snapshot: a hard state with the point's term and no vote, and two no-op entries that end
+  at the point's index and term, as in :mod:`raftkv.consensus.survivor`.
+* The eventual databases with their timestamps, if the source has them. A node picks a new replica id at each start, so
+  it never reissues one of those timestamps.
 
-The new cluster has an id of its own, which members prove to each other when they connect: nodes of the old cluster are
-never talked to. With several members it is derived from the state, so that nodes which were restored to different
-points, or from different backups, do not talk to each other either.
+The new cluster has its own id, which members verify when they connect, so it never talks to nodes of the old cluster.
+With several members the id includes a hash of the state, so nodes restored from different points or backups cannot
+connect to each other either.
 
-Time stamps go on from the point's (the state remembers the newest, and never goes back). Client sessions and watches
-are forgotten: they are promises about the old history. A client that goes on with an old session is told
-SESSIONEXPIRED. Alarms are forgotten as well: they speak of disks that the new cluster has not.
+Log timestamps continue from the restored state and never decrease. Client sessions and watches refer to the old history
+and are dropped, so a client that reuses a session gets SESSIONEXPIRED. Alarms refer to the old disks and are dropped
+too.
 """
 
 from __future__ import annotations
@@ -38,33 +38,33 @@ from raftkv.offline.backup import told
 from raftkv.offline.points import Point
 
 INDEX_MIN = 2
-"""The log needs an entry before the point's."""
+"""The lowest restorable index, because the new log needs one entry before the restored one."""
 PROOF_DIGITS = 12
 SNAPSHOT_LEVEL = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """What came about."""
+    """The result of a restore."""
 
     cluster_id: str
     digest: str
-    """Of the whole state, as RAFT.STATUS shows it."""
+    """The digest of the whole state, as RAFT.STATUS shows it."""
     keys: int
-    """In linearizable databases."""
+    """The number of keys in linearizable databases."""
     eventual_keys: int = 0
 
 
 def new_cluster_id(wanted: str, random: str, point: Point, members: dict[str, str]) -> str:
-    """The id of the new cluster. Raises RaftKVError when it cannot be one.
+    """Return the id of the new cluster. Raises RaftKVError if ``wanted`` is missing or equals the old id.
 
-    With several members ``wanted`` is needed (it must be the same on all, and new for every restore) and gets a proof
-    appended to it: a hash of state, place and members.
+    With several members, ``wanted`` is required. It must be the same on all members and new for each restore. A hash of
+    the state, log position and members is appended to it.
     """
     if len(members) > 1 and not wanted:
         raise RaftKVError(
             "with several members --cluster-id is needed: a new name, the same for each of them, or they would not "
-            "find together. Simpler: restore one node, start it, and add the others"
+            "form one cluster. Simpler: restore one node, start it, and add the others"
         )
     chosen = wanted or f"c-{random}"
     if len(members) > 1:
@@ -78,9 +78,7 @@ def new_cluster_id(wanted: str, random: str, point: Point, members: dict[str, st
 
 
 def check_destination(path: str, files: Files | None = None) -> None:
-    """Raise RaftKVError when no data directory can be made at ``path``: to be known before
-    minutes go into reading a state.
-    """
+    """Raise RaftKVError if no data directory can be created at ``path``. Call this before the slow state load."""
     files = files or OsFiles()
     with told(path):
         if files.exists(path):
@@ -99,10 +97,9 @@ def restore(
     disk_id: str,
     files: Files | None = None,
 ) -> Restored:
-    """Make the data directory ``path`` of node ``node_id``; ``members`` are ids and peer
-    addresses (empty: not known yet).
+    """Create the data directory of ``node_id`` at ``path``. ``members`` maps ids to addresses (empty if unknown).
 
-    Raises RaftKVError. Then there is no directory, or one on which no node starts; to try again, empty it.
+    Raises RaftKVError. Any directory left behind cannot be started, and must be emptied before a retry.
     """
     files = files or OsFiles()
     if point.index < INDEX_MIN:
@@ -129,7 +126,7 @@ def restore(
                 _fill(directory, point, SnapshotMeta(point.index, point.term, extra), files)
             except (PersistenceError, OSError) as error:
                 raise RaftKVError(
-                    f"interrupted: {error}. No node starts on {path} unless it is whole; mend the cause, empty it, and restore again"
+                    f"interrupted: {error}. No node starts on {path} until it is complete; fix the cause, empty it, and restore again"
                 ) from error
     keys = sum(one.size for one in machine.keyspace.databases)
     return Restored(cluster_id, digest, keys, sum(view.size for view in views.values()))

@@ -1,4 +1,4 @@
-"""``raftkv snapshot``: what snapshots there are and what is in them, as values that JSON can hold. Read only."""
+"""``raftkv snapshot``: lists, verifies, analyzes and dumps snapshots as JSON-ready values. Read-only."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ _SNAPSHOTS: Final = "snapshots"
 LARGEST_SHOWN: Final = 10
 PREFIXES_SHOWN: Final = 10
 PREFIXES_MAX: Final = 100_000
-"""Keys whose prefixes are all different are no groups: what comes later is counted together."""
+"""The maximum number of distinct key prefixes tracked. Further prefixes are counted together as ``OTHERS``."""
 SEPARATOR: Final = b":"
 OTHERS: Final = b"(others)"
 
 
 def snapshot_directory(path: Path) -> Path:
-    """The snapshots of a data directory, or ``path`` itself. Raises RaftKVError when there is no such directory."""
+    """Return a data directory's snapshot directory, or ``path`` itself. Raises RaftKVError if it is not a directory."""
     if (path / _SNAPSHOTS).is_dir():
         return path / _SNAPSHOTS
     if path.is_dir():
@@ -40,7 +40,7 @@ def snapshot_directory(path: Path) -> Path:
 
 
 def listing(path: Path) -> list[dict[str, Any]]:
-    """The snapshots by their headers, oldest first. A file stands for itself. Raises RaftKVError."""
+    """List the snapshots in a directory by header, oldest first, or describe a single file. Raises RaftKVError."""
     with _read(path):
         if path.is_file():
             return [_shown(look_at_snapshot(str(path), OsFiles(), everything=False))]
@@ -48,7 +48,7 @@ def listing(path: Path) -> list[dict[str, Any]]:
 
 
 def verified(path: Path) -> list[dict[str, Any]]:
-    """The same, each read to its end: all checksums, and decompressed. Raises RaftKVError."""
+    """List snapshots as :func:`list_snapshots` does, but verify and decompress each fully. Raises RaftKVError."""
     files = [Path(one["file"]) for one in listing(path)]
     if not files:
         raise RaftKVError(f"{path}: there is no snapshot")
@@ -77,7 +77,7 @@ def _shown(one: SnapshotView) -> dict[str, Any]:
 
 
 def newest(path: Path) -> Path:
-    """The snapshot that is meant: ``path`` itself, or the newest in that directory. Raises RaftKVError."""
+    """Return ``path`` if it is a file, otherwise the newest snapshot in that directory. Raises RaftKVError."""
     with _read(path):
         if path.is_file():
             return path
@@ -90,7 +90,7 @@ def newest(path: Path) -> Path:
 # ---------------------------------------------------------------- info
 @dataclass(slots=True)
 class _Sums:
-    """Keys that are counted together."""
+    """Totals for a group of keys."""
 
     keys: int = 0
     elements: int = 0
@@ -109,7 +109,7 @@ class _Sums:
 
 @dataclass(slots=True)
 class _Analysis:
-    """What the keys of a keyspace add up to. Sizes are bytes of keys and values, without what memory costs beside."""
+    """Statistics of a keyspace. Sizes count key and value bytes only, without memory overhead."""
 
     kinds: dict[tuple[int, str], _Sums] = field(default_factory=dict)
     prefixes: dict[bytes, _Sums] = field(default_factory=dict)
@@ -137,7 +137,7 @@ class _Analysis:
 
 
 def info(path: Path) -> dict[str, Any]:
-    """The file, the members and the keys in it; everything is verified and loaded. Raises RaftKVError."""
+    """Verify and load a snapshot, and summarize its file, members and keys. Raises RaftKVError."""
     file = newest(path)
     view = verified(file)[0]
     if view["damage"]:
@@ -170,12 +170,12 @@ def info(path: Path) -> dict[str, Any]:
 
 # ---------------------------------------------------------------- dump
 def state_of(path: Path) -> SnapshotState:
-    """The snapshot that is meant (:func:`newest`), loaded. Raises RaftKVError."""
+    """Load the snapshot that :func:`newest` selects. Raises RaftKVError."""
     return load_snapshot(str(newest(path)))
 
 
 def as_resp(keyspace: Keyspace) -> Iterator[bytes]:
-    """Commands that make all live keys again, for ``redis-cli --pipe``."""
+    """Yield RESP commands that recreate all live keys, for ``redis-cli --pipe``."""
     for number, database in enumerate(keyspace.databases):
         if database.size or database.collections:
             yield encode_commands([[b"SELECT", b"%d" % number], *index_commands(database)])
@@ -184,7 +184,10 @@ def as_resp(keyspace: Keyspace) -> Iterator[bytes]:
 
 
 def as_json(keyspace: Keyspace) -> Iterator[dict[str, Any]]:
-    """One object a live key. Bytes that are no UTF-8 become ``{"base64": ...}``; hashes and sorted sets are pairs."""
+    """Yield one object per live key.
+
+    Non-UTF-8 bytes become ``{"base64": ...}``. Hashes and sorted sets become lists of pairs.
+    """
     for number, database in enumerate(keyspace.databases):
         for key, value, expire_at_ms in live(database):
             kind = type_name(value)

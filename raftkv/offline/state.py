@@ -1,4 +1,4 @@
-"""A snapshot file as the state that it holds."""
+"""Loads a snapshot file into a state machine."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from raftkv.store.keyspace import Keyspace
 
 @dataclass(frozen=True, slots=True)
 class SnapshotState:
-    """What one snapshot file holds."""
+    """The loaded contents of one snapshot file."""
 
     meta: SnapshotMeta
     configuration: Configuration | None
-    """The members as of its last entry; None in a snapshot of a version without them."""
+    """The membership at the snapshot's last entry, or None if the snapshot predates stored configurations."""
     last_entry: bytes
-    """The payload of entry ``meta.index``: the engine goes on from it."""
+    """The payload of entry ``meta.index``, from which the Raft engine resumes."""
     machine: StateMachine
-    """Its ``stamp_ms`` is the time of the snapshot: keys that expired later are still in it."""
+    """The state as of the snapshot's timestamp, including keys that have expired since."""
 
     @property
     def keyspace(self) -> Keyspace:
@@ -32,7 +32,7 @@ class SnapshotState:
 
 
 def load_snapshot(path: str, files: Files | None = None, *, into: StateMachine | None = None) -> SnapshotState:
-    """Verify the whole file and load it. It may be any copy, under any name. Raises RaftKVError that names it."""
+    """Verify and load a snapshot file, whatever its name. Raises a RaftKVError that names the file."""
     try:
         file = (files or OsFiles()).open_read(path)
     except OSError as error:
@@ -44,9 +44,9 @@ def load_snapshot(path: str, files: Files | None = None, *, into: StateMachine |
 
 
 def read_snapshot(file: File, into: StateMachine | None = None) -> SnapshotState:
-    """As :func:`load_snapshot`, out of any open file (a backup carries a snapshot after a header of its own).
+    """Verify and load a snapshot from an open file.
 
-    Raises RaftKVError that names the file when it is damaged, of an unknown version, or cannot be read.
+    Raises a RaftKVError that names the file if it is corrupt, unreadable, or has an unknown version.
     """
     machine = into or StateMachine()
     try:

@@ -1,7 +1,4 @@
-"""``raftkv wal``: what a log holds and whether it verifies, as values that JSON can hold.
-
-Read only, also while a node runs.
-"""
+"""``raftkv wal``: lists, verifies and dumps a log as JSON-ready values. Read-only, and safe while the node runs."""
 
 from __future__ import annotations
 
@@ -23,7 +20,7 @@ _LOCKS: Final = Path("/proc/locks")
 
 
 def log_directory(path: Path) -> Path:
-    """The log of a data directory, or ``path`` itself when it is a log. Raises RaftKVError when it is neither."""
+    """Return a data directory's log directory, or ``path`` if it is one. Raises RaftKVError if it is neither."""
     try:
         for one in (path / _LOG, path):
             if one.is_dir() and any(one.glob("*" + SUFFIX)):
@@ -35,7 +32,7 @@ def log_directory(path: Path) -> Path:
 
 
 def holder(data: Path) -> int | None:
-    """The process that uses a data directory, as the kernel knows it; None when none does, or it does not say."""
+    """Return the pid that holds a data directory's lock according to /proc/locks, or None if none is listed."""
     try:
         at = (data / _LOCK).stat()
         lines = _LOCKS.read_text(encoding="ascii", errors="replace").splitlines()
@@ -49,7 +46,7 @@ def holder(data: Path) -> int | None:
 
 
 def listing(path: Path) -> dict[str, Any]:
-    """The log's files, its state and what is wrong with it. Raises RaftKVError."""
+    """Describe the log's files, its state and any corruption. Raises RaftKVError."""
     directory = log_directory(path)
     try:
         view = look(str(directory), OsFiles())
@@ -92,7 +89,7 @@ def _segment(one: SegmentView) -> dict[str, Any]:
 
 
 def _damage(view: LogView) -> list[dict[str, Any]]:
-    """Each place once: what a start would say first, then the gaps that it never gets to."""
+    """List each corrupt location once: first the error that startup would report, then any further gaps."""
     found: dict[tuple[str, int], str] = {}
     verdict: CorruptLogError | None = view.damage
     if verdict is not None:
@@ -104,7 +101,7 @@ def _damage(view: LogView) -> list[dict[str, Any]]:
 
 
 def dumped(path: Path, low: int, high: int | None, *, whole: bool) -> Iterator[dict[str, Any]]:
-    """The records one by one, oldest first, each explained; a gap in its place. Raises RaftKVError."""
+    """Yield each decoded record and each corrupt range, oldest first. Raises RaftKVError."""
     directory = log_directory(path)
     try:
         for name, found, body in records(str(directory), OsFiles(), low, high):

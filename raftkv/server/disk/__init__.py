@@ -1,4 +1,4 @@
-"""The node and its disk: found at the start, full, slow, broken, repaired, backed up."""
+"""A running node's disk handling: startup recovery, snapshots, backups, archiving, and full, slow or failed disks."""
 
 from raftkv.server.disk.archiver import Archiver, ArchiveState, make_archiver
 from raftkv.server.disk.backups import PIECE_BYTES_MAX, Backups

@@ -1,11 +1,11 @@
-"""Continuous archiving: what is committed leaves the log for an archive (:mod:`persistence.archive`), all the time.
+"""Continuous archiving: copies committed log entries into an archive (:mod:`persistence.archive`).
 
-The event loop takes slices of applied entries out of the log; a thread of its own compresses, writes and syncs them.
-Whatever becomes of the archive's disk, the node goes on: a failure is told and tried again later, a disk that hangs
-holds only that thread. Meanwhile the log keeps what is not archived yet, up to a bound; beyond it, or when the log
-becomes another one, there is a **gap**, which is told loudly, and a new run begins with a base of now.
+The event loop reads slices of applied entries from the log, and a separate thread compresses, writes and syncs them.
+Archive problems never stop the node: a failure is logged and retried, and a hung disk blocks only that thread.
 
-After a failure and after a restart it goes on after the last complete file: the log still has what came after.
+The log retains unarchived entries up to a limit. If the limit is exceeded or the log's history changes, the archive has
+a **gap**, which is logged as an error, and a new run starts with a fresh base backup. After a failure or restart,
+archiving resumes from the last complete file.
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ from raftkv.machine.summary import StateSummary
 from raftkv.replicator import OpenSnapshot, Report
 
 SLICE_BYTES: Final = 4 * 1024 * 1024
-"""Given to the thread at a time; the next slice waits until this one is compressed."""
+"""The size of one slice handed to the thread. The next slice waits until this one is compressed."""
 SLICE_ENTRIES: Final = 64
-"""Read from the log at a time; one at a time once they are large."""
+"""The number of entries read from the log at a time. Large entries are read singly."""
 RETRY_S: Final = 1.0
 RETRY_S_MAX: Final = 60.0
-"""After a failure, doubled each time."""
+"""The limit of the retry delay, which doubles after each failure."""
 STOP_S: Final = 5.0
-"""A node that stops waits so long for its last file."""
+"""How long a stopping node waits for its last archive file to be written."""
 REGULAR: Final = 0
-"""First byte of an entry of the state machine: it has a stamp."""
+"""The first byte of a state machine entry. Only these entries have a timestamp."""
 
 
 class Log(Protocol):
-    """The node's log; asked on the event loop's thread only."""
+    """The node's log, accessed only from the event loop thread."""
 
     @property
     def first_index(self) -> int: ...
@@ -56,7 +56,7 @@ class Log(Protocol):
 
 
 class Source(Protocol):
-    """What is archived."""
+    """The replica whose log and snapshots are archived."""
 
     @property
     def log(self) -> Log: ...
@@ -68,7 +68,7 @@ class Source(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """As the settings of these names."""
+    """The values of the ``archive_*`` settings."""
 
     directory: str
     file_bytes: int
@@ -81,7 +81,7 @@ NOWHERE: Final = Place(0, 0)
 
 @dataclass(frozen=True, slots=True)
 class _View:
-    """Where the writer stands, for the loop."""
+    """A copy of the archive writer's position that the event loop can read safely."""
 
     run: int = 0
     archived: Place = NOWHERE
@@ -95,28 +95,28 @@ class _View:
 
 @dataclass(slots=True)
 class ArchiveState:
-    """For INFO and metrics. Totals count from the start of the node."""
+    """The archiver's status for INFO and metrics. Totals count from node start."""
 
     run: int = 0
     index: int = 0
-    """Last entry in a complete file (or base)."""
+    """The last index covered by a complete entries file or base backup."""
     base_index: int = 0
     behind_since: float | None = None
-    """Clock.monotonic() when the oldest entry that is not archived was noticed; None: nothing waits."""
+    """The monotonic time at which the oldest unarchived entry was noticed, or None if there is none."""
     error: str = ""
-    """Why the last attempt failed; empty while it works."""
+    """Why the last attempt failed, or empty if it succeeded."""
     failures: int = 0
     gaps: int = 0
     written_bytes: int = 0
     files: int = 0
 
     def lag_s(self, now: float) -> float:
-        """Age of the oldest entry that is not archived; 0.0 when all are."""
+        """Return the age of the oldest unarchived entry, or 0.0 if there is none."""
         return 0.0 if self.behind_since is None else max(0.0, now - self.behind_since)
 
 
 class Archiver:
-    """Call :meth:`step` a few times a second."""
+    """Archives a node's log in the background. The node calls :meth:`step` a few times per second."""
 
     def __init__(
         self, source: Source, options: Options, *, cluster_id: str, node_id: str, clock: Clock, report: Report,
@@ -130,31 +130,30 @@ class Archiver:
         self._call_soon = call_soon_threadsafe
         self._files = files
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._writer: ArchiveWriter | None = None  # the thread's while a job runs
+        self._writer: ArchiveWriter | None = None  # owned by the thread while a job runs
         self._view: _View | None = None
         self._busy = self._stopping = self._asked = False
         self._retry_at = 0.0
         self._retry_s = RETRY_S
         self._held = 0
-        """First entry after it that a base on its way needs."""
+        """The first entry to retain for a base backup that is being written, or 0."""
         self._newest = 0
-        """Last entry that this process has seen in the archive, whatever is there now; 0 once the gap after it was
-        told."""
+        """The highest index that this process has seen archived. Reset to 0 once the gap after it is reported."""
         self._stopped: asyncio.Event | None = None
         self.state = ArchiveState()
         self._thread = threading.Thread(target=self._work, name="archiver", daemon=True)
         self._thread.start()
 
-    # ------------------------------------------------------------ what the log has to keep
+    # ------------------------------------------------------------ log retention
     def first_needed(self) -> int:
-        """First entry that is not safe in the archive, or the one before it; 1 while that is not known."""
+        """Return the first index that the log must retain for the archive, or 1 while that is unknown."""
         if self._held:
             return self._held
         return max(1, self._view.archived.index) if self._view is not None else 1
 
     # ------------------------------------------------------------ steps, on the loop
     def step(self) -> None:
-        """Do what there is to do next. Raises nothing: an archive never stops a node."""
+        """Start the next archiving job, if any. Never raises, because archiving must not stop the node."""
         now = self._clock.monotonic()
         if self.state.behind_since is None and self._source.applied > self.state.index:
             self.state.behind_since = now
@@ -162,11 +161,11 @@ class Archiver:
             return
         try:
             self._step(now)
-        except Exception as error:  # noqa: BLE001 -- whatever it is, the node does not stop for its archive
+        except Exception as error:  # noqa: BLE001 -- no archiving error may stop the node
             self._failed(error)
 
     def _step(self, now: float) -> None:
-        """Work that is due by time comes first: a busy node has new entries at every step."""
+        """Choose the next job. Time-based jobs go first, because a busy node has new entries at every step."""
         view = self._view
         if view is None or self._writer is None:
             self._submit(self._open)
@@ -180,20 +179,20 @@ class Archiver:
             self._submit(lambda: self._add(entries))
 
     def _gap(self, view: _View) -> str:
-        """Why the run cannot go on; empty when it can."""
+        """Return why the current run cannot continue, or empty if it can."""
         at, log = view.added, self._source.log
         if not view.run and self._newest:
             return "the archive is empty, and was not before: is its file system mounted?"
         if not view.run or view.unusable:
             return view.unusable or "nothing is archived yet"
         if at.index > self._source.applied:
-            return ""  # this node was behind its own archive, and catches up
+            return ""  # the node is behind its own archive and is still catching up
         term = log.term_at(at.index)
         if term == at.term or (not at.index and log.first_index <= 1):
             return ""
         if term is None:
             return f"entries {at.index + 1} to {log.first_index - 1} left the log before they were archived"
-        return f"entry {at.index} is of term {term} now, archived was one of term {at.term}: the log is another one"
+        return f"entry {at.index} has term {term}, but was archived with term {at.term}: the histories diverge"
 
     def _collect(self, view: _View) -> list[Archived]:
         found: list[Archived] = []
@@ -229,7 +228,9 @@ class Archiver:
         self._submit(lambda: self._begin(snapshot))
 
     def _due_base(self, view: _View) -> OpenSnapshot | None:
-        """The snapshot that becomes a base now, if one is due. The first base is the node's own first snapshot."""
+        """Return the snapshot to archive as a base backup if one is due. The first base waits for a regular
+        snapshot.
+        """
         if self._clock.wall_ms() - view.base_taken_ms < self._options.base_s * 1000:
             return None
         if not view.base_index < view.added.index <= self._source.applied:
@@ -240,7 +241,7 @@ class Archiver:
                 return snapshot
             snapshot.file.close()
             if snapshot.index > view.added.index:
-                return None  # its entries are taken in first
+                return None  # archive the entries up to it first
         if view.base_taken_ms or snapshot is not None:
             self._ask_for_snapshot()
         return None
@@ -305,7 +306,7 @@ class Archiver:
             error: Exception | None = None
             try:
                 job()
-            except Exception as raised:  # noqa: BLE001 -- told on the loop
+            except Exception as raised:  # noqa: BLE001 -- reported on the event loop
                 error = raised
                 if self._writer is not None:
                     self._writer.close()
@@ -313,7 +314,7 @@ class Archiver:
             try:
                 self._call_soon(partial(self._done, error, _view_of(self._writer)))
             except RuntimeError:
-                return  # the loop is closed: nobody waits any more
+                return  # the event loop is closed
 
     def _done(self, error: Exception | None, view: _View | None) -> None:
         self._busy = False
@@ -337,7 +338,7 @@ class Archiver:
             self.step()
 
     def _works(self) -> None:
-        """Something was written, or there is nothing to write."""
+        """Clear the error state after a successful write, or when there is nothing to write."""
         if self.state.error:
             self._report.info("archive works again", directory=self._options.directory)
         self.state.error = ""
@@ -350,16 +351,18 @@ class Archiver:
         state = self.state
         state.failures += 1
         if text != state.error or self._retry_s >= RETRY_S_MAX:
-            self._report.warning("archive failed; the node goes on, and tries again", directory=self._options.directory,
+            self._report.warning("archive failed; the node keeps running and will retry", directory=self._options.directory,
                                  reason=text, retry_s=self._retry_s)  # fmt: skip
         state.error = text
         self._retry_at = self._clock.monotonic() + self._retry_s
         self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
         self._held = 0
 
-    # ------------------------------------------------------------ the end
+    # ------------------------------------------------------------ shutdown
     async def stop(self) -> None:
-        """Write what was taken in, within STOP_S; the rest is in the log for the next start."""
+        """Flush the buffered entries, waiting at most STOP_S. Anything unwritten stays in the log for the
+        next start.
+        """
         self._stopping = True
         self._stopped = asyncio.Event()
         try:
@@ -371,7 +374,7 @@ class Archiver:
                     self._submit(self._close)
                     await self._stopped.wait()
         except TimeoutError:
-            self._report.warning("the archive's disk does not answer; what it lacks is in the log")
+            self._report.warning("the archive's disk is not responding; unarchived entries remain in the log")
         self._jobs.put(None)
 
     def _close(self) -> None:
@@ -384,7 +387,7 @@ def make_archiver(
     settings: Settings, raft: RaftNode, clock: Clock, report: Report,
     call_soon_threadsafe: Callable[[Callable[[], None]], object],
 ) -> Archiver | None:  # fmt: skip
-    """The node's, which its log keeps entries for from now on; None when the settings ask for none."""
+    """Create the node's archiver and register its log retention hold. Return None if archiving is disabled."""
     if settings.archive_dir is None:
         return None
     options = Options(
@@ -399,7 +402,7 @@ def make_archiver(
 
 
 class _Replica:
-    """A node's replica as what is archived."""
+    """Adapts a RaftNode to :class:`ArchiveSource`."""
 
     def __init__(self, raft: RaftNode) -> None:
         self._raft = raft

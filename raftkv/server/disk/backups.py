@@ -1,7 +1,7 @@
-"""Snapshots that backups are reading: held open, by an id, for as long as somebody reads.
+"""Holds snapshots open while backup clients read them.
 
-A held snapshot stays whole when newer ones take its place, because an open file outlives its name; it costs its size on
-the disk until it is let go. Ids, not connections, own it: a client whose connection broke goes on over another one.
+An open file stays readable after newer snapshots replace it, and uses disk space until it is released. Each held
+snapshot belongs to a backup id rather than a connection, so a client can reconnect and continue.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from raftkv.errors import BusyError, CommandError
 from raftkv.replicator import OpenSnapshot
 
 HELD_MAX: Final = 8
-"""Backups at once; one more is refused."""
+"""The maximum number of concurrent backups."""
 HELD_S: Final = 60.0
-"""One that nobody read for so long is let go."""
+"""The idle time after which a held snapshot is released."""
 PIECE_BYTES_MAX: Final = 1024 * 1024
-"""One read answers this much at most."""
+"""The maximum size of one read."""
 
 
 @dataclass(slots=True)
@@ -31,7 +31,7 @@ class _Held:
     eventual: OpenSnapshot | None = None
 
     def pread(self, length: int, offset: int) -> bytes:
-        """The snapshot of eventual databases follows the other one."""
+        """Read from the concatenation of the main snapshot and the snapshot of eventual databases."""
         if self.eventual is not None and offset >= self.snapshot.size_bytes:
             return self.eventual.file.pread(length, offset - self.snapshot.size_bytes)
         return self.snapshot.file.pread(length, offset)
@@ -43,7 +43,7 @@ class _Held:
 
 
 class Backups:
-    """``monotonic`` tells the time in seconds."""
+    """The snapshots held open for running backups, by id. ``monotonic`` returns the time in seconds."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
@@ -56,7 +56,7 @@ class Backups:
         return len(self._held)
 
     def hold(self, snapshot: OpenSnapshot, eventual: OpenSnapshot | None = None) -> int:
-        """Its id. Raises BusyError (and closes it) when too many are held."""
+        """Hold a snapshot and return its backup id. At the limit, close the snapshot and raise BusyError."""
         held = _Held(snapshot, self._monotonic(), eventual=eventual)
         if len(self._held) >= HELD_MAX:
             held.close()
@@ -66,7 +66,7 @@ class Backups:
         return self._last
 
     async def read(self, number: int, offset: int, length: int) -> bytes:
-        """Up to ``length`` bytes (at most PIECE_BYTES_MAX) of the file; read on a thread, the loop goes on."""
+        """Read up to ``length`` bytes (at most PIECE_BYTES_MAX) on a worker thread."""
         held = self._get(number)
         held.used = self._monotonic()
         held.readers += 1
@@ -80,14 +80,14 @@ class Backups:
             self._close_if_done(held)
 
     def end(self, number: int) -> None:
-        """Let it go."""
+        """Release a backup's snapshot."""
         held = self._get(number)
         del self._held[number]
         held.ended = True
         self._close_if_done(held)
 
     def sweep(self) -> None:
-        """Let go what nobody reads any more."""
+        """Release the snapshots that have been idle for IDLE_TIMEOUT_S."""
         oldest = self._monotonic() - HELD_S
         for number in [number for number, held in self._held.items() if held.used < oldest and not held.readers]:
             self.end(number)
@@ -96,8 +96,8 @@ class Backups:
         held = self._held.get(number)
         if held is None:
             raise CommandError(
-                f"no backup {number} is being read: it was ended, nobody read it for {HELD_S:g} s, or the node "
-                "was started anew; begin another one"
+                f"no backup {number} is being read: it was ended, it was idle for {HELD_S:g} s, or the node "
+                "restarted; begin another one"
             )
         return held
 
@@ -105,5 +105,5 @@ class Backups:
     def _close_if_done(held: _Held) -> None:
         if (
             held.ended and not held.readers
-        ):  # never under a thread that reads: its descriptor could be another file's by then
+        ):  # never close during a read: the descriptor could be reused for another file
             held.close()

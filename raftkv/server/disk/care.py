@@ -1,4 +1,4 @@
-"""What a node does about its disk. Full (alarm, reserve), slow (warnings), failed (the process ends)."""
+"""Reacts to disk problems: raises an alarm when the disk is full, warns when it is slow, and exits when it fails."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftkv.server.telemetry import Logger, Metrics
 
 
 class DiskCare:
-    """All of it runs on the event loop, except for the look of :class:`SpaceWatch` at the disk."""
+    """Monitors the node's disk. It runs on the event loop, except for the :class:`SpacePoller` thread."""
 
     def __init__(
         self,
@@ -38,12 +38,12 @@ class DiskCare:
         submit: Callable[[Ticket], None],
         alarms_changed: Callable[[], None],
     ) -> None:
-        """``path`` is the data directory's. ``submit`` brings a write to the leader."""
+        """``path`` is the data directory. ``submit`` sends a write to the leader."""
         self.settings = settings
-        """Whoever changes the node's settings changes them here too."""
+        """The current settings. Code that changes the node's settings must update this attribute too."""
         self.state = DiskState()
         self.failed = asyncio.Event()
-        """Set once the log cannot be written any more."""
+        """Set when the log can no longer be written."""
         self._reserve = reserve
         self._clock = clock
         self._raft = raft
@@ -82,11 +82,11 @@ class DiskCare:
         self.order_alarm(words, _forget)
 
     def order_alarm(self, words: Argv, done: Applied) -> None:
-        """Have an ALARM group committed, wherever the leader is."""
+        """Propose an ALARM group through the leader."""
         self._submit(GroupTicket(alarm_group(words), [words], 2, done))
 
     def _on_alarms(self) -> None:
-        """Alarms were raised or cleared: commands that take space are refused from now on, or no longer."""
+        """React to raised or cleared alarms, which decide whether commands that consume space are rejected."""
         before, self._alarms = self._alarms, self._machine.alarms.standing
         if self._alarms == before:
             return
@@ -97,26 +97,26 @@ class DiskCare:
             self._log.warning("alarm cleared", node=one.node, kind=one.kind, reason=one.reason)
         own = (self.settings.node_id, NOSPACE)
         if own in {one[:2] for one in self._alarms} - {one[:2] for one in before}:
-            # The log that a snapshot covers can go: it may be what fills the disk.
+            # A snapshot allows the log to be compacted, and the log may be what fills the disk.
             asyncio.get_running_loop().call_soon(self._raft.replica.take_snapshot)
 
     def _on_snapshot_failed(self, _index: int, size_bytes: int, _seconds: float) -> None:
         error = self._raft.replica.snapshots.error
         if not size_bytes and isinstance(error, OSError) and self._reserve.helps(error, "a snapshot"):
-            self._log.warning("the reserve was given back for a snapshot", bytes=self._reserve.size_bytes)
+            self._log.warning("the reserve was released for a snapshot", bytes=self._reserve.size_bytes)
 
     # ------------------------------------------------------------ slow, failed
     def look_at_syncs(self, now: float) -> None:
-        """Warn of slow syncs, and of one that does not end; called by the node's housekeeping."""
+        """Log slow and stalled syncs. Called from the node's periodic housekeeping."""
         stall = self._raft.replica.stall
         self.state.waits_s = stall.waits_s
         if stall.stalled != self._stalled:
             self._stalled = stall.stalled
             if stall.stalled:
-                self._log.error("the disk does not answer: the log has been waiting for longer than disk_stall_ms",
+                self._log.error("the disk is not responding: the log has been waiting for longer than disk_stall_ms",
                                waits_ms=round(1000 * stall.waits_s), leads=self._raft.is_leader)  # fmt: skip
             else:
-                self._log.warning("the disk answers again")
+                self._log.warning("the disk is responding again")
         self.state.slow_syncs = self._metrics.slow_syncs.total
         news = self._metrics.slow_syncs.news(now)
         if news is not None:
@@ -126,7 +126,7 @@ class DiskCare:
 
     def _on_log_failed(self, error: Exception) -> None:
         end_soon()
-        self._log.error("the disk failed: this process ends, and recovers from the disk when it is started again",
+        self._log.error("the disk failed: this process will exit, and recovers from the disk when it is restarted",
                        reason=str(error), exit_code=EXIT_DISK)  # fmt: skip
         self.failed.set()
 

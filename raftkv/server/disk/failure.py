@@ -1,10 +1,10 @@
-"""What a node does when its disk fails under it: it answers whoever waits, and its process ends.
+"""Fail-stop handling of disk errors: the node replies to waiting clients and then exits.
 
-After a write or a sync that failed, the page cache may show bytes that the disk does not have (Rebello et al., ATC
-2020): a second attempt can report success for what is lost. Only reading the disk again tells what is there, so the log
-is not used any more, and a new process recovers it. Staying up would be the other choice, but a halted node serves no
-reads either (it hears of no commits), and whoever watches it sees a process that runs. The reason is in the log's last
-lines and in the exit code.
+After a failed write or sync, the page cache may hold bytes that are not on disk (Rebello et al., ATC 2020), so a retry
+can report success for lost data. The log is therefore abandoned, and a new process recovers it from disk.
+
+Staying up would not help. A halted node learns of no commits, so it cannot serve reads, and a supervisor would see a
+running process. The cause is given in the last log lines and in the exit code.
 """
 
 from __future__ import annotations
@@ -16,18 +16,17 @@ from collections.abc import Callable
 from typing import Final
 
 EXIT_DISK: Final = 74
-"""The process ended because of its disk: start it again, once there is space or the disk works (EX_IOERR of
-sysexits.h)."""
+"""The exit code for a disk failure (EX_IOERR in sysexits.h). Restart the node once the disk works or has space."""
 DISK_ERRORS: Final = frozenset({errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS})
-"""Errors of a start after which another start may succeed."""
+"""The errno values that indicate a disk problem, after which a later start may succeed."""
 ANSWER_S: Final = 0.3
-"""Time for the answers to whoever waits: some rounds of the node's housekeeping."""
+"""The time allowed for replying to waiting clients before exit: a few housekeeping cycles."""
 END_WITHIN_S: Final = 5.0
-"""A disk that answers no more can keep a thread, and so an orderly end, waiting for ever."""
+"""The deadline for a forced exit, because a hung disk can block a thread, and so a clean shutdown, forever."""
 
 
 def is_disk_error(error: BaseException | None) -> bool:
-    """Whether ``error``, or what caused it, is the disk's refusal."""
+    """Return whether ``error`` or one of its causes is a disk error."""
     while error is not None:
         if isinstance(error, OSError) and error.errno in DISK_ERRORS:
             return True
@@ -36,7 +35,7 @@ def is_disk_error(error: BaseException | None) -> bool:
 
 
 def end_soon(within_s: float = END_WITHIN_S, end: Callable[[int], object] = os._exit) -> None:
-    """End this process ``within_s`` seconds from now with :data:`EXIT_DISK`, unless it has ended by then."""
+    """Force the process to exit with :data:`EXIT_DISK` if it is still running after ``within_s`` seconds."""
     timer = threading.Timer(within_s, end, (EXIT_DISK,))
     timer.daemon = True
     timer.start()

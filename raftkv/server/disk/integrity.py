@@ -27,7 +27,7 @@ _EVENTS: Final[Mapping[Outcome, str]] = {
 
 
 class Integrity:
-    """Joins the replica's verifier to the state machine, and keeps its findings for logs, status and metrics."""
+    """Connects the replica's verifier to the state machine, and keeps its findings for logs, status and metrics."""
 
     def __init__(self, replica: Replica, machine: StateMachine, takes_part: Callable[[str], bool], log: Report) -> None:
         """``takes_part`` says whether a member is connected and runs a release that compares and repairs."""
@@ -57,7 +57,7 @@ class Integrity:
         self._log.warning("the digest could not be computed, and will be tried again", reason=reason)
 
     def on_snapshot(self, _index: int, size_bytes: int, _seconds: float) -> None:
-        """A snapshot was written, or failed (size 0)."""
+        """Update the bad values after a snapshot was written or failed (size 0)."""
         error = self._replica.snapshots.error
         if size_bytes:
             self._note("snapshot", [])
@@ -80,7 +80,7 @@ class Integrity:
 
     @property
     def unresolved(self) -> str:
-        """Which voters disagree without a majority; empty when none do."""
+        """A description of the voters that disagree without a majority, or empty."""
         return self._replica.verifier.unresolved
 
     @property
@@ -100,7 +100,9 @@ class Integrity:
 
     # ------------------------------------------------------------ operator commands
     def verify(self) -> None:
-        """Compare the replicas now. Raises CommandError on a node that does not lead, or is still digesting."""
+        """Compare the replicas now. Raises CommandError if this node is not the leader or is still computing
+        a digest.
+        """
         if not self._replica.core.is_leader:
             raise CommandError("only the leader starts a comparison; nothing was done, ask the leader")
         if self._digester.running:
@@ -118,4 +120,4 @@ class Integrity:
         if not self._takes_part(source):
             raise CommandError(f"{source} is not connected or runs an older release; nothing was done")
         self._log.warning("state repair requested by an operator", source=source)
-        self._replica.state_repair.start([source], core.committed, f"an operator has it repaired from {source}")
+        self._replica.state_repair.start([source], core.committed, f"an operator requested a repair from {source}")

@@ -1,7 +1,7 @@
-"""Recovers the cluster version of a data directory that release 412f4ba wrote.
+"""Infers the cluster version of a data directory written by release 412f4ba.
 
-Its snapshots show a version only through what they hold, and a bitmap or a geospatial index looks like any string or
-sorted set. The entries that are still in the log show the rest.
+That release's snapshots imply a version only through their content, in which a bitmap or geospatial index looks like
+any string or sorted set. The entries still in the log supply the rest.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from raftkv.versions import V3
 
 
 def version_at(snapshot: SnapshotMeta, implied: int, log: Log) -> int:
-    """The cluster version as of ``snapshot``, whose content implies version ``implied``."""
-    if implied >= V3 or log.term_at(snapshot.index) != snapshot.term:  # else these entries are not the snapshot's
+    """Return the cluster version as of ``snapshot``, whose content implies version ``implied``."""
+    if implied >= V3 or log.term_at(snapshot.index) != snapshot.term:  # a different term means a different history
         return implied
     version = implied
     for payload, index, _ in log.beginning_with(REGULAR, log.first_index):

@@ -1,8 +1,8 @@
-"""What a node finds on its disk at the start: its log, its snapshots, and the state machine that the newest one gives.
+"""Startup recovery: opens the log and the snapshot store, and loads the newest snapshot into a state machine.
 
-It takes seconds at a million keys, so it runs on a thread and says how far it is; the event loop answers meanwhile.
-What cannot be trusted is set aside, so that the others take this node back (:mod:`raftkv.offline.repair`), or leaves as
-PersistenceError, before the node exists: it then serves nobody and votes for nobody.
+This takes seconds for a million keys, so it runs on a thread and reports progress while the event loop stays
+responsive. Damaged data is either moved aside so that peers can readmit the node (:mod:`raftkv.offline.repair`), or
+causes an error before the node is created, so that the node neither serves nor votes.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ from raftkv.server.telemetry import Metrics, Progress, TimedFiles, logs
 
 @dataclass(frozen=True, slots=True)
 class Disk:
-    """Recovered, and ready for a node to go on with."""
+    """The recovered on-disk state from which a node starts."""
 
     log: Log
     store: SnapshotStore
     machine: StateMachine
-    """As ``snapshot`` has it; empty without one."""
+    """The state loaded from ``snapshot``, or an empty state if there is none."""
     snapshot: SnapshotInfo | None
-    """The newest that verifies."""
+    """The newest valid snapshot."""
     reserve: Reserve
-    """Found, or to be made."""
+    """The disk space reserve, which may not be allocated yet."""
 
 
 def open_disk(settings: Settings, directory: DataDirectory, clock: Clock, metrics: Metrics, progress: Progress) -> Disk:
-    """Check the log, load the newest snapshot; with ``repair = auto``, set aside what is damaged and begin anew.
+    """Recover the log and load the newest snapshot. With ``repair = auto``, move damaged data aside and start empty.
 
-    Raises UnsoundError (damage that was durable once), UnknownVersionError, InvariantError (a snapshot of another
-    version), RaftKVError (damage, and nobody to repair it from), OSError, AbandonedError.
+    Raises UnsoundError (durable data is corrupt), UnknownVersionError, InvariantError (unsupported snapshot version),
+    RaftKVError (damage that cannot be repaired automatically), OSError, AbandonedError.
     """
     try:
         return _open(settings, directory, clock, metrics, progress)
@@ -55,8 +55,8 @@ def open_disk(settings: Settings, directory: DataDirectory, clock: Clock, metric
 def _repair(settings: Settings, directory: DataDirectory, damage: UnsoundError) -> None:
     if settings.repair == "manual":
         raise RaftKVError(
-            f"{damage}. This node may have forgotten what it acknowledged, so it serves nobody and votes for nobody. To have "
-            f"it repaired by the others: raftkv repair {directory.path}, and start it again (repair is manual)"
+            f"{damage}. This node may have forgotten what it acknowledged, so it will not serve clients or vote. To have "
+            f"it repaired by its peers: raftkv repair {directory.path}, and start it again (repair is manual)"
         ) from damage
     report = logs.get_logger("raftkv.server")
     finding = examine(directory)
@@ -65,13 +65,13 @@ def _repair(settings: Settings, directory: DataDirectory, damage: UnsoundError) 
         report.error("damaged", file=one.file, offset=one.offset, reason=one.reason)
     path = set_aside(directory, finding, secrets.token_hex(8))
     report.error(
-        "this node has lost a part of what it held: it waits until the others take it back, and gets everything from them",
+        "this node has lost some of its data: it waits for its peers to readmit it, and then resynchronizes from them",
         former_disk=finding.disk_id, disk=directory.disk_id, damaged_content=path, others=",".join(finding.addresses),
     )  # fmt: skip
 
 
 def _begin_log(directory: DataDirectory, salt: int, reserve: Reserve) -> None:
-    """Writes when the log is new; on a full disk, as that is, with the room of the ``reserve``."""
+    """Record a new log's salt in the identity, releasing ``reserve`` if the disk is full."""
     try:
         directory.begin_log(salt)
     except OSError as error:

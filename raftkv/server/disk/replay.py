@@ -1,4 +1,4 @@
-"""The last phase of a start: the log is applied as far as the leader says that it is committed."""
+"""The last phase of startup: waiting until the log is applied up to the leader's commit index."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftkv.server.telemetry import Logger, Progress
 
 
 class Replay:
-    """Recovery is over when a read could be answered: all that was committed before is applied then."""
+    """Tracks log replay at startup, which is complete once a read barrier succeeds."""
 
     def __init__(self, recovery: Progress, raft: RaftNode, machine: StateMachine, log: Logger) -> None:
         self._recovery = recovery
@@ -19,10 +19,10 @@ class Replay:
         self._start = raft.replica.snapshots.index
         self._asked = False
         self.caught_up = False
-        """Everything committed before the start is applied. Recovery can end sooner, when there is no leader to ask."""
+        """Whether all entries committed before startup are applied. Recovery ends sooner if the node cannot serve."""
 
     def step(self) -> None:
-        """Now and then: say how far it is."""
+        """Report progress and request a read barrier if none is pending. Called periodically."""
         recovery, core = self._recovery, self._raft.replica.core
         if self.caught_up:
             return
@@ -30,7 +30,7 @@ class Replay:
             recovery.at(core.applied - self._start, core.committed - self._start)
         if self._raft.refusal() is not None:
             if not recovery.over:
-                recovery.end()  # no member, or halted: there is nothing to catch up with
+                recovery.end()  # not a member, or halted: there is nothing to catch up with
         elif not self._asked:
             self._asked = True
             self._raft.read_barrier(self._answered)

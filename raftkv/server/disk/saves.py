@@ -1,7 +1,7 @@
-"""Snapshots of this node, one at a time: what SAVE and COMPACT begin, and what is known of all of them.
+"""Starts snapshots for SAVE and COMPACT, one at a time, and keeps statistics about all of the node's snapshots.
 
-Those that the compaction policy begins are noted here too. Nothing depends on them for durability: an acknowledged write
-is in the log of a majority already.
+Snapshots started by the compaction policy are counted too. Durability does not depend on snapshots, because an
+acknowledged write is already in the log of a majority.
 """
 
 from __future__ import annotations
@@ -20,42 +20,45 @@ IN_PROGRESS: Final = "Background save already in progress"
 
 
 class Saves:
-    """Of one node, from its start on."""
+    """Runs the snapshots that commands request, and tracks all snapshots since the node started."""
 
     def __init__(self, replicator: Replicator, clock: Clock, begun_s: int) -> None:
         self._replicator = replicator
         self._clock = clock
         self.begun_s = begun_s
-        """When the node started, seconds since the epoch. Kept, because the clock may be set later."""
+        """The node's start time in Unix seconds, stored because the clock may be adjusted later."""
         self.last_s = 0
-        """When the newest snapshot was finished or received, seconds since the epoch; 0: none since the start."""
+        """The Unix time at which the last snapshot was written or received, or 0 if none since startup."""
         self.running = ""
-        """What a command has begun and is being written: ``save`` or ``rewrite`` (the same here, and not in INFO)."""
+        """The kind of command-initiated snapshot in progress: ``save``, ``rewrite`` or empty. Only INFO tells them
+        apart.
+        """
         self.scheduled = ""
-        """What begins when that is done."""
+        """The kind of snapshot to start when the current one finishes, or empty."""
         self.last_ok = True
         self.last_seconds = -1
-        """How long the newest one took; -1: none since the start."""
+        """The duration of the last snapshot, or -1 if none since startup."""
         self.count = 0
-        """Finished since the start."""
+        """The number of snapshots completed since startup."""
         self.base_bytes = replicator.disk().log_bytes
-        """Bytes of the log after the newest snapshot, or at the start."""
+        """The size of the log just after the last snapshot, or at startup."""
 
     @property
     def under_way(self) -> str:
-        """What writes a snapshot now: ``save`` (the compaction policy's, too), ``rewrite``, or nothing."""
+        """The kind of snapshot being written: ``save`` (including automatic ones), ``rewrite`` or empty."""
         return self.running or ("save" if self._replicator.status().saving_s >= 0 else "")
 
     # ------------------------------------------------------------ by command
     def begin_snapshot(self, done: Callable[[int, RaftKVError | None], None], kind: str = "save") -> None:
-        """Write one; ``done`` gets the log index that it covers.
+        """Start a snapshot. ``done`` receives the log index that it covers.
 
-        CommandError when one is under way, NodeStoppedError when the node is halted: nothing comes to an end there.
+        Raises CommandError if a snapshot is in progress, or NodeStoppedError if the node is halted and could never
+        finish.
         """
         self._begin(kind, self._replicator.take_snapshot, done)
 
     def begin_compaction(self, done: Callable[[Compacted | None, RaftKVError | None], None]) -> None:
-        """Write one and cut the log. Raises as :meth:`begin_snapshot`."""
+        """Start a snapshot and then compact the log. Raises the same errors as :meth:`begin_snapshot`."""
         self._begin("save", self._replicator.compact, done)
 
     def _begin(
@@ -80,20 +83,20 @@ class Saves:
 
         work(finished)
 
-    # ------------------------------------------------------------ by itself
+    # ------------------------------------------------------------ background events
     def step(self) -> None:
-        """Now and then: begin what was asked for while another one was written."""
+        """Start a scheduled snapshot once the previous one has finished. Called periodically."""
         if self.scheduled and not self.under_way:
             kind, self.scheduled = self.scheduled, ""
             with suppress(NodeStoppedError):
                 self.begin_snapshot(_forget, kind)
-        # The log is cut only after its snapshot, once the permission to do so is synced.
+        # The log shrinks only some time after the snapshot, once the compaction record is synced.
         self.base_bytes = min(self.base_bytes, self._replicator.disk().log_bytes)
 
     def written(self, size_bytes: int, seconds: float) -> None:
-        """A snapshot was written, whoever asked for it, or failed (size 0)."""
+        """Record that a snapshot, from any source, was written or failed (size 0)."""
         self.last_seconds = round(seconds)
-        if not self.running:  # else a command asked for it, and notes the outcome itself
+        if not self.running:  # a command-initiated snapshot records its own outcome
             self.last_ok = size_bytes > 0
             self.count += bool(size_bytes)
             self.last_s = self._now_s() if size_bytes else self.last_s
@@ -101,7 +104,7 @@ class Saves:
             self.base_bytes = self._replicator.disk().log_bytes
 
     def received(self) -> None:
-        """The leader sent one."""
+        """Record that a snapshot was received from the leader."""
         self.last_s = self._now_s()
         self.base_bytes = self._replicator.disk().log_bytes
 

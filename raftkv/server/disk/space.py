@@ -1,8 +1,8 @@
-"""A node and the free space of its disk: the alarm that it raises and clears, and the reserve that it keeps.
+"""Monitors free disk space, raises and clears the node's NOSPACE alarm, and maintains the space reserve.
 
-A thread looks, because a disk that is in trouble may let whoever asks it wait; the event loop decides
-(:class:`SpaceKeeper`, which knows neither thread nor clock but what it is given). The alarm is an entry of the log
-(:mod:`raftkv.machine.alarms`), so that all members refuse the same commands.
+A thread polls the disk (:class:`SpacePoller`), because a failing disk can block its caller. The event loop makes the
+decisions (:class:`SpaceAlarmPolicy`, which has no thread or clock of its own). An alarm is a log entry
+(:mod:`raftkv.machine.alarms`), so all members reject the same commands.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.server.telemetry import human_bytes
 
 LOOK_S: Final = 1.0
-"""Between two looks at the disk."""
+"""The interval between two checks of free space."""
 ORDER_AGAIN_S: Final = 2.0
-"""An alarm that was ordered and does not stand yet is ordered again after so long."""
+"""The delay before an alarm change that has not taken effect is proposed again."""
 
 
 def alarm_group(words: Argv) -> Group:
-    """The entry that raises or clears an alarm."""
+    """Build the command group that raises or clears an alarm."""
     return Group(ALARM, 0, 1, encode_commands([words]))
 
 
 class SpaceWatch:
-    """The thread. ``report`` is called on it with each look, and must not wait."""
+    """A thread that polls free disk space. ``report`` is called on that thread after each poll and must not block."""
 
     def __init__(
         self, path: str, reserve: Reserve, files: Files, low_bytes: Callable[[], int], report: Callable[[Space], object]
@@ -42,14 +42,14 @@ class SpaceWatch:
         self._low_bytes = low_bytes
         self._report = report
         self._ended = threading.Event()
-        # A daemon: a disk that does not answer must not keep the process from ending.
+        # A daemon thread, so that a hung disk cannot keep the process from exiting.
         self._thread = threading.Thread(target=self._run, name="disk-space", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
 
     def stop(self) -> None:
-        """No report from now on; does not wait for the disk."""
+        """Stop polling, without waiting for a poll in progress."""
         self._ended.set()
 
     def _run(self) -> None:
@@ -57,15 +57,15 @@ class SpaceWatch:
             try:
                 self._report(self.look())
             except OSError:
-                pass  # what is wrong with the disk the log finds, and says
+                pass  # the log detects and reports disk failures
             except RuntimeError:
                 return  # the event loop is closed
             self._ended.wait(LOOK_S)
 
     def look(self) -> Space:
-        """Free space, after an attempt to make the reserve if (a part of) it is missing and there is room for it."""
+        """Reallocate the reserve if it is missing or incomplete and there is room, then return the disk space."""
         reserve, space = self._reserve, self._files.space(self._path)
-        held = 0 if reserve.shortage else reserve.held_bytes  # after a shortage make() wants more
+        held = 0 if reserve.shortage else reserve.held_bytes  # after a shortage allocate() needs extra room
         lacking = reserve.size_bytes - held
         if reserve.wanting and space.free >= lacking + self._low_bytes():
             reserve.make()
@@ -74,7 +74,7 @@ class SpaceWatch:
 
 
 class SpaceKeeper:
-    """What a node makes of it. ``order`` has a command of :mod:`raftkv.machine.alarms` committed, or not."""
+    """Decides when to raise and clear the node's NOSPACE alarm. ``propose`` submits an alarm command, best effort."""
 
     def __init__(
         self,
@@ -84,7 +84,7 @@ class SpaceKeeper:
         order: Callable[[Argv], object],
         shortage: Callable[[], str] = str,
     ) -> None:
-        """``shortage`` says what else finds no room; empty when nothing does."""
+        """``shortage`` describes any other operation that lacks space, or returns an empty string."""
         self._node_id = node_id
         self._reserve = reserve
         self._shortage = shortage
@@ -93,7 +93,9 @@ class SpaceKeeper:
         self._ordered_at = -ORDER_AGAIN_S
 
     def look(self, now: float, free: int, low: int, high: int) -> None:
-        """``free`` bytes are left: an alarm is due below ``low``, and is cleared above ``high``."""
+        """Raise the alarm if ``free`` is below ``low`` or there is a shortage. Clear it once ``free`` exceeds
+        ``high``.
+        """
         own = self._alarms().of(self._node_id)
         trouble = self.trouble(free, low)
         if own is None and trouble:
@@ -102,7 +104,7 @@ class SpaceKeeper:
             self._order_at(now, clearing(self._node_id, NOSPACE))
 
     def trouble(self, free: int, low: int) -> str:
-        """Why an alarm is due; empty when none is."""
+        """Return the reason to raise an alarm, or empty if there is none."""
         shortage = self._shortage() or self._reserve.shortage
         if shortage:
             return shortage
@@ -111,7 +113,7 @@ class SpaceKeeper:
         return ""
 
     def clear_of_former(self, now: float, members: Iterable[str]) -> None:
-        """On the leader: nobody else clears the alarm of a node that was removed."""
+        """Clear the alarms of removed nodes, which cannot do so themselves. Called on the leader."""
         known = set(members)
         for one in self._alarms().standing:
             if one.node not in known:

@@ -1,4 +1,4 @@
-"""What is known of the disk of this node."""
+"""The status of the node's disk, for INFO and metrics."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class DiskState:
-    """The disk that holds the data directory, as of the last look at it."""
+    """The most recent measurements of the disk that holds the data directory."""
 
     free_bytes: int = 0
     total_bytes: int = 0
     reserve_bytes: int = 0
-    """Held now; 0 when it was given back, or there was no room for it."""
+    """The current size of the reserve; 0 if it was released or could not be allocated."""
     slow_syncs: int = 0
     """Syncs of the log since the start that took longer than ``disk_slow_ms``."""
     waits_s: float = 0.0
-    """How long what was written last has been waiting to be durable."""
+    """How long the latest write has been waiting to become durable."""
