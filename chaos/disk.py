@@ -1,17 +1,18 @@
-"""A disk in memory below :class:`persistence.files.Files`, with everything that a disk may do.
+"""An in-memory implementation of :class:`persistence.files.Files` that simulates disk faults.
 
-A killed process loses nothing that it has written. A power cut loses what was not synced: in part, in any order, torn
-at any byte (:data:`Survival` says which part). Directory changes survive in the order in which they were made, up to
-some point (a journaling file system), except that a deletion may be undone; ``scattered`` does not even promise the
-order. Any mutating call may be the last one, find the disk full or read-only, or fail for good. After a failed sync
-reads show bytes that the disk does not have, and a further sync succeeds without writing them: so does Linux (Rebello
-et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
+A killed process loses nothing that it wrote. A power cut loses unsynced data partially, in any order, and torn at any
+byte (see :data:`Survival`). As on a journaling file system, a prefix of the directory changes survives, except that a
+deletion may be undone. The ``scattered`` mode does not preserve even that order.
 
-To test with it: give it to whatever takes ``files=``, :meth:`Disk.arm` a fault, run until it strikes, let
-:meth:`Disk.power_cut` or :meth:`Disk.kill` end the life, and open the same directories again.
+Any mutating call can crash the process, find the disk full or read-only, or fail permanently. As on Linux, reads after
+a failed sync return bytes that are not on disk, and a further sync succeeds without writing them (Rebello et al., "Can
+Applications Recover from fsync Failures?", USENIX ATC 2020).
+
+To use it, pass it as ``files=``, :meth:`Disk.arm` a fault, and run until the fault fires. Then call
+:meth:`Disk.power_cut` or :meth:`Disk.kill`, and reopen the same directories.
 """
 
-# ruff: noqa: PTH119, PTH120 -- paths are plain strings here, as in the port
+# ruff: noqa: PTH119, PTH120 -- paths are plain strings here, as in persistence.files
 from __future__ import annotations
 
 import errno
@@ -25,32 +26,36 @@ from typing import Final, Literal, NamedTuple
 from persistence.files import Buffer, LockHeldError, Space
 
 SECTOR_BYTES: Final = 512
-"""A disk writes this much whole, or not at all; most disks. Some pieces are torn within, as if it did not."""
+"""The unit that most disks write atomically. The simulation sometimes tears writes within a sector too."""
 JOURNAL_CALLS: Final = 10_000
-"""As many of the newest calls are remembered."""
+"""The number of most recent calls kept in ``Disk.journal``."""
 
 Operation = Literal[
     "create", "write", "sync", "truncate", "preallocate", "rename", "unlink", "syncdir", "mkdir", "lock"
 ]
 
 Survival = Literal["random", "nothing", "all", "names", "torn", "scattered"]
-"""What a power cut leaves of all that was not synced: ``random`` some directory changes up to some point, some sectors
-of some writes; ``nothing``; ``all``; ``names`` all directory changes and no content; ``torn`` no directory change, and
-content up to some byte of some write; ``scattered`` any directory changes, and any sectors.
+"""Which unsynced changes survive a power cut.
+
+- ``random``: a prefix of the directory changes, and some sectors of some writes.
+- ``nothing``, ``all``: none of the changes, or all of them.
+- ``names``: all directory changes, but no file content.
+- ``torn``: no directory changes, and each file's writes up to a random byte.
+- ``scattered``: any subset of the directory changes and sectors.
 """
 SURVIVALS: Final[tuple[Survival, ...]] = ("random", "nothing", "all", "names", "torn", "scattered")
 
 
 class ProcessEnd(BaseException):
-    """The process ends in the middle of a call. No handler of the code under test may take it for a failure."""
+    """Simulates process death during a call. A BaseException, so that the code under test does not handle it."""
 
 
 class PowerCut(ProcessEnd):
-    """The power went: :meth:`Disk.power_cut` comes next."""
+    """A simulated power failure. The test calls :meth:`Disk.power_cut` next."""
 
 
 class Killed(ProcessEnd):
-    """SIGKILL: :meth:`Disk.kill` comes next, which loses nothing."""
+    """A simulated SIGKILL. The test calls :meth:`Disk.kill` next, which loses no data."""
 
 
 class Call(NamedTuple):
@@ -68,7 +73,7 @@ class Call(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A change of a directory that is not durable yet. ``inode`` is None for a directory."""
+    """A directory change that is not yet durable. ``inode`` is None if a directory was renamed."""
 
     kind: Literal["create", "rename", "unlink"]
     old: str
@@ -78,7 +83,7 @@ class Change(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Inode:
-    """``content`` is what reads see, ``durable`` what a power cut leaves whatever happens to ``unsynced``."""
+    """A file's data. Reads see ``content``. A power cut keeps ``durable`` and possibly parts of ``unsynced``."""
 
     content: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
@@ -96,7 +101,9 @@ class Inode:
         del self.durable[len(self.content) :]
 
     def sync_newest(self) -> None:
-        """The newest write alone; what an older one had put in its place and is not durable yet never will be."""
+        """Make only the newest write durable, and patch older unsynced writes so that they cannot overwrite
+        it later.
+        """
         offset, data = self.unsynced.pop()
         put(self.durable, data, offset)
         for number, (start, old) in enumerate(self.unsynced):
@@ -106,7 +113,7 @@ class Inode:
                 self.unsynced[number] = (start, new)
 
     def fail_to_sync(self, rng: Random, newest: int) -> None:
-        """Of the ``newest`` writes some may have reached the disk; the kernel shows the rest, and will not write it."""
+        """Simulate a failed sync of the last ``newest`` writes. Some reach the disk; the rest stay cached but clean."""
         share = rng.choice((0.0, 0.0, 0.5))
         kept = len(self.unsynced) - newest
         for offset, data in self.unsynced[kept:]:
@@ -115,7 +122,7 @@ class Inode:
         del self.unsynced[kept:]
 
     def lose(self, rng: Random, share: float) -> None:
-        """Keep that share of the sectors that were not synced; tear some of those."""
+        """Simulate a power cut that keeps the fraction ``share`` of the unsynced sectors, some of them torn."""
         for offset, data in self.unsynced:
             for start in range(0, len(data), SECTOR_BYTES):
                 piece = data[start : start + SECTOR_BYTES]
@@ -125,7 +132,7 @@ class Inode:
         self._settle()
 
     def tear(self, rng: Random) -> None:
-        """Keep the writes up to some byte of some of them."""
+        """Simulate a power cut that keeps the unsynced writes up to a random byte."""
         left = rng.randrange(sum(len(data) for _, data in self.unsynced) + 1)
         for offset, data in self.unsynced:
             put(self.durable, data[:left], offset)
@@ -133,7 +140,7 @@ class Inode:
         self._settle()
 
     def keep(self) -> None:
-        """The power went, and all that was written had reached the disk by itself."""
+        """Simulate a power cut in which all unsynced writes had already reached the disk."""
         self.sync()
         self._settle()
 
@@ -143,7 +150,7 @@ class Inode:
 
 
 def put(target: bytearray, data: bytes, offset: int) -> None:
-    """Write ``data`` at ``offset``; a hole before it is zeros."""
+    """Write ``data`` into ``target`` at ``offset``, filling any hole with zeros."""
     if data:
         if offset > len(target):
             target.extend(bytes(offset - len(target)))
@@ -151,7 +158,7 @@ def put(target: bytearray, data: bytes, offset: int) -> None:
 
 
 class Lost(NamedTuple):
-    """A directory that :meth:`Disk.lose` took away; ``files`` by path."""
+    """A directory removed by :meth:`Disk.lose`, with its durable files by path."""
 
     path: str
     files: dict[str, Inode]
@@ -186,7 +193,7 @@ class DiskFile:
             inode.sync_newest()
 
     def _syncs(self, newest: int) -> bool:
-        """Whether the ``newest`` writes are to become durable now."""
+        """Run the fault checks for a sync of the last ``newest`` writes, and return whether the sync takes effect."""
         call = Call("sync", self.path)
         try:
             self._disk.call(call)
@@ -242,7 +249,7 @@ class DiskFile:
 
 
 class DiskLock:
-    """A lock on a file; gone with the process."""
+    """A simulated file lock, released when the simulated process dies."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         self._disk = disk
@@ -252,16 +259,16 @@ class DiskLock:
         self._disk.locks.pop(self._path, None)
 
     def forget(self) -> None:
-        """A fork's copy: the parent keeps the lock."""
+        """Do nothing: after a fork, the parent keeps the lock."""
 
 
 def os_error(number: int, path: str) -> OSError:
-    """What the operating system raises."""
+    """Build the OSError that the operating system would raise for errno ``number``."""
     return OSError(number, os.strerror(number), path)
 
 
 class Disk:
-    """One machine's file system. The same ``rng`` and the same calls give the same losses."""
+    """A simulated file system. It is deterministic: the same ``rng`` and calls lose the same data."""
 
     def __init__(self, rng: Random | None = None) -> None:
         self.rng = rng or Random(0)  # noqa: S311 -- seeded on purpose
@@ -272,20 +279,19 @@ class Disk:
         self.operations: Counter[str] = Counter()
         self.journal: list[Call] = []
         self.steps = 0
-        """Mutating calls since :meth:`arm` that it could have struck."""
+        """The number of mutating calls since :meth:`arm` that matched its filter."""
         self.full = False
-        """Whatever takes space finds none."""
+        """When True, every call that needs space fails with ENOSPC."""
         self.read_only = False
-        """Remounted: nothing can be changed any more."""
+        """When True, every mutating call fails with EROFS."""
         self.capacity_bytes: int | None = None
-        """Files cannot hold more than this together; deleting makes room again. None: no limit."""
+        """The limit on the total size of all files, or None for no limit."""
         self.unreadable: set[str] = set()
         """Paths that cannot be read."""
         self.lies: Callable[[Call], bool] | None = None
-        """Of which syncs it says that they are done, and does nothing: a cache without a
-        battery, or a sync left out."""
+        """Selects the syncs that report success without doing anything, as a volatile write cache does."""
         self.on_call: Callable[[Call], None] | None = None
-        """Called before each mutating call, also before one that is to fail; what it raises, the call raises."""
+        """A hook called before each mutating call, including one that will fail. Its exceptions propagate."""
         self._durable_names: dict[str, Inode] = {}
         self._durable_dirs: set[str] = set()
         self._changes: list[Change] = []
@@ -300,26 +306,26 @@ class Disk:
         *,
         lasting: bool = False,
     ) -> None:
-        """Let the ``at``-th mutating call from now on (0: none) raise ``fault``: an end of the process, or an errno.
+        """Make the ``at``-th mutating call from now (0: none) raise ``fault``, a process crash or an errno.
 
-        ``where`` (an operation, or a predicate) says which calls count. A ``lasting`` fault strikes all that follow,
-        too.
+        ``where`` (an operation name or a predicate) selects the calls that count. A ``lasting`` fault also hits all
+        later matching calls.
         """
         self.steps = 0
         self.journal.clear()
         self._at, self._fault, self._where, self._lasting = at, fault, where, lasting
 
     def disarm(self) -> None:
-        """No fault is to come."""
+        """Cancel the armed fault."""
         self._at = 0
 
     @property
     def armed(self) -> bool:
-        """A fault is still to come."""
+        """Whether a fault is armed and has not fired yet."""
         return self.steps < self._at
 
     def call(self, call: Call, *, grows: int = 0) -> None:
-        """Before every mutating call: it may fail, or be the last. ``grows`` is how many bytes it adds to a file."""
+        """Record a mutating call and raise any fault that applies. ``grows`` is the number of bytes the call adds."""
         self.operations[call.operation] += 1
         self.journal.append(call)
         if len(self.journal) > JOURNAL_CALLS:
@@ -347,16 +353,16 @@ class Disk:
         return grows > 0 and self.capacity_bytes is not None and self.used_bytes + grows > self.capacity_bytes
 
     def is_lying(self, call: Call) -> bool:
-        """Whether this sync is only said to be done."""
+        """Return whether this sync should report success without doing anything."""
         return self.lies is not None and self.lies(call)
 
     @property
     def used_bytes(self) -> int:
-        """What the files take."""
+        """The total size of all files."""
         return sum(len(inode.content) for inode in self.names.values())
 
     def flip(self, path: str, offset: int | None = None, bit: int | None = None) -> None:
-        """Damage one bit of a file, for good; any bit of any byte unless it is said which."""
+        """Permanently flip one bit of a file. ``offset`` and ``bit`` are random unless given."""
         inode = self.names[path]
         offset = self.rng.randrange(len(inode.content)) if offset is None else offset
         mask = 1 << (self.rng.randrange(8) if bit is None else bit)
@@ -369,7 +375,7 @@ class Disk:
                 inode.unsynced[number] = (start, data[:at] + bytes([data[at] ^ mask]) + data[at + 1 :])
 
     def lose(self, path: str) -> Lost:
-        """A directory and all that is below it are gone, for good: somebody removed it, or its file system."""
+        """Remove a directory tree durably, as if it had been deleted or its file system unmounted."""
 
         def is_gone(name: str) -> bool:
             return name == path or name.startswith(f"{path}/")
@@ -384,21 +390,24 @@ class Disk:
         return lost
 
     def put_back(self, lost: Lost) -> None:
-        """What was durable of a directory when it was lost is there again, in the place of what is there now."""
+        """Restore the durable contents of a lost directory, replacing whatever is at its path now."""
         self.lose(lost.path)
         for names in (self.names, self._durable_names):
             names.update(lost.files)
         for dirs in (self.dirs, self._durable_dirs):
             dirs.add(lost.path)
 
-    # -- ends of lives
+    # -- crashes
     def kill(self) -> None:
-        """The process died: the operating system keeps what was written."""
+        """Simulate process death: release all locks and keep all written data."""
         self.disarm()
         self.locks.clear()
 
     def power_cut(self, seed: int | None = None, survival: Survival = "random") -> None:
-        """Only what was synced is certain to be there. With a ``seed`` the same is lost whatever happened before."""
+        """Simulate a power cut, after which only synced data is guaranteed to remain.
+
+        With a ``seed``, the outcome does not depend on earlier random draws.
+        """
         self.kill()
         rng = self.rng if seed is None else Random(seed)  # noqa: S311 -- seeded on purpose
         for change in self._surviving(rng, survival):
@@ -445,7 +454,7 @@ class Disk:
                 del durable[old]
             durable[new] = inode
 
-    # -- the port
+    # -- the Files interface
     def open(self, path: str, *, create: bool = False) -> DiskFile:
         if create:
             self.call(Call("create", path))
@@ -514,14 +523,14 @@ class Disk:
             parents = {os.path.dirname(name) for name in (change.old, change.new) if name}
             if path not in parents:
                 pending.append(change)
-            elif len(parents) > 1 or change.inode is None:  # one transaction for both sides, or for all that is below
+            elif len(parents) > 1 or change.inode is None:  # atomic across both directories, or for the whole subtree
                 self._make_durable(change)
         self._changes = pending
         kept = {name: inode for name, inode in self._durable_names.items() if os.path.dirname(name) != path}
         self._durable_names = kept | {name: one for name, one in self.names.items() if os.path.dirname(name) == path}
 
-    def space(self, path: str) -> Space:  # noqa: ARG002 -- the port's: there is one file system
-        """Without a capacity, a terabyte."""
+    def space(self, path: str) -> Space:  # noqa: ARG002 -- required by Files; there is only one file system
+        """Return the total and free bytes. The total is 1 TiB unless ``capacity_bytes`` is set."""
         total = 1 << 40 if self.capacity_bytes is None else self.capacity_bytes
         return Space(total, 0 if self.full else max(0, total - self.used_bytes))
 
@@ -542,5 +551,5 @@ def _moved(names: dict[str, Inode], old: str, new: str) -> dict[str, Inode]:
 
 
 def _moved_path(path: str, old: str, new: str) -> str:
-    """``path`` after the directory ``old`` became ``new``."""
+    """Return ``path`` as it reads after the directory ``old`` is renamed to ``new``."""
     return new + path[len(old) :] if path == old or path.startswith(f"{old}/") else path

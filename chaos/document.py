@@ -1,4 +1,4 @@
-"""Tables that a command writes into a Markdown document, between two comments that mark their place."""
+"""Writes generated tables into a Markdown document, between two marker comments."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from pathlib import Path
 
 
 class Place:
-    """``<!-- name: begin -->`` and ``<!-- name: end -->`` in a document."""
+    """The region of a document between ``<!-- name: begin -->`` and ``<!-- name: end -->``."""
 
     def __init__(self, document: Path, name: str) -> None:
-        """Raises ValueError when the document cannot be read, or has no such place."""
+        """Locate the region. Raises ValueError if the document is unreadable or lacks the markers."""
         self._document = document
         self._begin, self._end = f"<!-- {name}: begin -->", f"<!-- {name}: end -->"
         try:
@@ -20,7 +20,7 @@ class Place:
             raise ValueError(f"{document} has no place for the table: add the lines {self._begin} and {self._end}")
 
     def write(self, table: str) -> None:
-        """Put it there, in place of what there was."""
+        """Replace the region's content with ``table``."""
         text = self._document.read_text("utf-8")
         begin, end = text.index(self._begin) + len(self._begin), text.index(self._end)
         self._document.write_text(f"{text[:begin]}\n{table}\n{text[end:]}", "utf-8")

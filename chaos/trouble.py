@@ -1,9 +1,8 @@
-"""A disk that fails, and a clock that jumps, when they are told to, for a node of :meth:`chaos.cluster.Cluster.start_patched`.
+"""Patches that inject disk faults and clock jumps into a node started by :meth:`chaos.cluster.Cluster.start_patched`.
 
-What the disk is to do stands in a file: ``EIO-write``, ``EIO-sync``, ``EROFS-write``, ``stall-sync`` (syncs wait until the
-file is gone), ``slow-sync 0.5`` (each takes so many seconds more), ``quota-space 1000000`` (the files of the node's data
-directory are never longer than that together: EDQUOT), or nothing. It stands below ``OsFiles``, in the system calls
-themselves.
+A control file selects the disk fault: ``EIO-write``, ``EIO-sync``, ``EROFS-write``, ``stall-sync`` (syncs block until
+the file is removed), ``slow-sync 0.5`` (each sync takes that many extra seconds), or ``quota-space 1000000`` (EDQUOT if
+the data directory would exceed that size). The patch replaces the ``os`` functions, below ``OsFiles``.
 """
 
 from __future__ import annotations
@@ -77,7 +76,7 @@ os.pwritev, os.fdatasync, os.fsync, os.posix_fallocate = pwritev, fdatasync, fsy
 
 
 def bytes_below(directory: Path) -> int:
-    """What a quota counts."""
+    """Return the total size of the files under ``directory``, as the simulated quota counts it."""
     total = 0
     for path in directory.rglob("*"):
         with suppress(FileNotFoundError):  # it was renamed or deleted in this moment
@@ -86,20 +85,20 @@ def bytes_below(directory: Path) -> int:
 
 
 class FailingDisk:
-    """``orders`` is the file that says what the disk does; it works until :meth:`does`. ``data`` is what a quota counts."""
+    """Injects disk faults through ``control_file``. The disk works until :meth:`inject`. Quotas apply to ``data``."""
 
     def __init__(self, orders: Path, data: Path | None = None) -> None:
         self._orders = orders
         self.patch = _PATCH.format(path=str(orders), data=str(data))
 
     def does(self, what: str) -> None:
-        """From now on, for instance ``EIO-sync``."""
+        """Activate a fault, such as ``EIO-sync``."""
         part = self._orders.with_suffix(".part")
         part.write_text(what)
         part.rename(self._orders)
 
     def works(self) -> None:
-        """As if nothing had been."""
+        """Remove the active fault."""
         self._orders.unlink(missing_ok=True)
 
 
@@ -126,14 +125,14 @@ time.time = lambda: time_ns() / 1e9
 
 
 class JumpingClock:
-    """The dates that a node sees; its clock for intervals stays right. ``skew`` is the file that says how far they are off."""
+    """Offsets a node's wall clock by the seconds in the file ``skew``. Its monotonic clock is unaffected."""
 
     def __init__(self, skew: Path) -> None:
         self._skew = skew
         self.patch = _CLOCK_PATCH.format(path=str(skew))
 
     def jumps(self, seconds: float) -> None:
-        """From now on its dates are so far from the machine's."""
+        """Set the node's wall clock offset from the machine's clock."""
         part = self._skew.with_suffix(".part")
         part.write_text(str(seconds))
         part.rename(self._skew)

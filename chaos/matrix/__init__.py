@@ -1,20 +1,18 @@
-"""The crash matrix: every file operation of the product, struck by every kind of fault, once each.
+"""The crash matrix: injects every kind of disk fault at every file operation of the production code.
 
-A *scenario* is a life of production code on a simulated disk (:class:`chaos.disk.Disk`): a log, a snapshot store, a
-data directory, a node alone, a follower in a group. It is played once without a fault; each mutating call of that life
-is a *failpoint*, with a name made of what the code was doing and what it did to which kind of file
-(``roll: rename spare -> segment``). Then, for each failpoint and each kind of fault, the same life is played again up
-to that call, where the process is killed, the power goes, the disk is full, fails, or changes a bit. After that the
-files are opened again by production code, and *judged* against what the life had been promised:
+A *scenario* runs production code on a simulated disk (:class:`chaos.disk.Disk`): a log, a snapshot store, a data
+directory, a single node, or a follower in a cluster. It first runs without faults. Each mutating call in that run is a
+*failpoint*, named after the phase, the operation and the kind of file (``roll: rename spare -> segment``). The scenario
+is then rerun for each failpoint and fault: a process kill, a power cut, a full disk, an I/O error or a bit flip.
+Afterwards production code reopens the files, and the scenario checks that:
 
-* what was acknowledged is there, once, in order, with the content that it had; nothing is there that was not asked for;
-* or the node refuses, with a reason that names what is wrong;
-* what it shows after the recovery is on the disk: a second power cut right after it changes nothing;
-* it can be used again, and what it takes then is as safe as before.
+* acknowledged data is present exactly once, in order and unchanged, and nothing else has appeared;
+* or else the node refuses to start, with an error that names the problem;
+* the recovered state is durable: a second power cut right after recovery changes nothing;
+* the storage is usable again, and new writes are as safe as before.
 
-The matrix is complete by construction: :mod:`chaos.matrix.sites` finds every mutating call in the
-source of the product, and a test fails when no scenario comes by. That it can fail is shown by
-planted bugs (:mod:`chaos.matrix.plants`).
+:mod:`chaos.matrix.sites` finds every mutating call in the source, and a test fails if no scenario reaches one of them.
+Injected bugs (:mod:`chaos.matrix.plants`) show that the matrix can detect failures.
 
-``raftkv matrix`` prints it; docs/architecture/durability.md says what it does and does not prove.
+``raftkv matrix`` prints the results. docs/architecture/durability.md explains what they do and do not prove.
 """

@@ -1,4 +1,4 @@
-"""``python -m chaos.matrix`` is ``raftkv matrix``."""
+"""Runs ``raftkv matrix`` as ``python -m chaos.matrix``."""
 
 from __future__ import annotations
 

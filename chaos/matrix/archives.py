@@ -1,4 +1,4 @@
-"""An archive of committed entries, with bases (backups), that is pruned."""
+"""The crash matrix scenario for the log archive: adding entries and base backups, and pruning."""
 
 from __future__ import annotations
 
@@ -23,25 +23,25 @@ FIRST_BASE, SECOND_BASE, LAST = 3, 12, 30
 
 
 def entry(index: int) -> Archived:
-    """The only one of that index."""
+    """Return the deterministic test entry for ``index``."""
     return Archived(index, 1, 1_000_000 + index, b"entry %d " % index * 20)
 
 
 class _Facts:
-    """What a backup asks of whoever knows its content."""
+    """A stub observer that supplies the trailer values of a base backup."""
 
     def __init__(self, index: int) -> None:
         self._index = index
 
     def feed(self, piece: bytes) -> None:
-        """The content means nothing here."""
+        """Ignore the content."""
 
     def finish(self) -> tuple[int, int]:
         return entry(self._index).stamp_ms, 1
 
 
 def base(index: int) -> tuple[Origin, Callable[[int, int], bytes], _Facts]:
-    """What is wanted for a base that covers the entries up to ``index``."""
+    """Return the (header, read, observer) arguments for a base backup at ``index``."""
     elsewhere = Disk()
     elsewhere.make_dir("leader")
     store = SnapshotStore("leader/snapshots", elsewhere)
@@ -57,15 +57,15 @@ def base(index: int) -> tuple[Origin, Callable[[int, int], bytes], _Facts]:
 
 
 class ArchiveLife:
-    """A run with a base, files of entries, another base; stopped and opened again; pruned."""
+    """Archives entries and a second base backup, reopens the archive several times, and prunes it."""
 
     def __init__(self) -> None:
         self.last = 0
-        """The newest entry that was made durable."""
+        """The index of the newest durable entry."""
         self.first = LAST
-        """From here on every point was to be kept."""
+        """The lowest index that must remain restorable."""
         self.base = 0
-        """The newest base that was made durable."""
+        """The index of the newest durable base backup."""
 
     def prepare(self, disk: CellDisk) -> None:
         with ArchiveWriter.open(PATH, cluster_id=CLUSTER, files=disk) as writer:
@@ -78,7 +78,7 @@ class ArchiveLife:
         with ArchiveWriter.open(NEW_PATH, cluster_id=CLUSTER, files=disk) as writer:
             origin, _, facts = base(FIRST_BASE)
             with suppress(SnapshotError):
-                writer.begin_run(origin, lambda _at, _length: b"", facts)  # the node that gives it has gone
+                writer.begin_run(origin, lambda _at, _length: b"", facts)  # the snapshot's source has disappeared
         self._archive(disk, 10)
         self._archive(disk, 20)
         self.first = SECOND_BASE
@@ -86,7 +86,7 @@ class ArchiveLife:
         self._archive(disk, LAST)
 
     def _archive(self, disk: CellDisk, upper: int) -> None:
-        """As a node does that was started: go on where the archive is."""
+        """Reopen the archive, as a restarted node would, and archive the entries up to ``upper``."""
         with ArchiveWriter.open(PATH, cluster_id=CLUSTER, files=disk) as writer:
             if not writer.run or writer.unusable:
                 self.first = SECOND_BASE
@@ -104,7 +104,7 @@ class ArchiveLife:
 
     def judge(self, disk: CellDisk, *, damaged: bool) -> Judgement:
         with ArchiveWriter.open(PATH, cluster_id=CLUSTER, files=disk) as writer:
-            told = writer.archived.index  # the log may let go of what is archived
+            told = writer.archived.index  # the log may now drop the entries up to here
         problems = list(verify(PATH, disk))
         if damaged and problems:
             return "refused"
@@ -119,7 +119,7 @@ class ArchiveLife:
         return "survived"
 
     def _check(self, disk: CellDisk, last: int) -> None:
-        """Every point from the one on that was to be kept can be reached. Raises LostError."""
+        """Raise DataLossError unless every point from ``self.first`` to ``last`` can be restored."""
         run = runs(PATH, disk)[-1]
         start = run.bases[0].index if run.bases else 0
         if self.base and (not run.bases or run.bases[-1].index < self.base):
@@ -133,4 +133,4 @@ class ArchiveLife:
         if [one.index for one in found] != list(range(start + 1, start + 1 + len(found))) or start + len(found) < last:
             raise LostError(f"entries up to {last} were archived, there are {len(found)} after {start}")
         if any(one != entry(one.index) for one in found):
-            raise LostError("an entry has another content than was archived")
+            raise LostError("an entry differs from what was archived")

@@ -1,4 +1,4 @@
-"""Play a scenario up to a failpoint, let the fault strike, open what is left, and judge."""
+"""Runs one cell of the crash matrix: run a scenario to a failpoint, inject the fault, recover and verify."""
 
 from __future__ import annotations
 
@@ -17,33 +17,33 @@ from raftkv.errors import RaftKVError
 Outcome = Literal["survived", "refused", "LOST"]
 Judgement = Literal["survived", "refused"]
 SAMPLE_AGAIN: Final = 2
-"""Calls of the recovery that a sample strikes."""
+"""The number of recovery calls that get a second fault in a sampled run."""
 
 
 class LostError(Exception):
-    """What was promised is not there, or something is there that was not asked for. Says what."""
+    """Acknowledged data is missing, or data appeared that was never written."""
 
 
 class Scenario(Protocol):
-    """One life. An instance serves once, and remembers what was promised to it."""
+    """A workload with its checker. An instance is used for one run and records which writes were acknowledged."""
 
     def prepare(self, disk: CellDisk) -> None:
-        """What was there before; nothing strikes here."""
+        """Create the initial files. No faults are injected here."""
         ...
 
     def live(self, disk: CellDisk) -> None:
-        """The life. It may be ended by :class:`ProcessEnd`, OSError, PersistenceError or RaftKVError at any call."""
+        """Run the workload. Any disk call may abort it with ProcessCrash, OSError, PersistenceError or RaftKVError."""
         ...
 
     def open(self, disk: CellDisk) -> None:
-        """A start on what is left; the recovery that a second fault may interrupt."""
+        """Run recovery on the remaining files. A second fault may interrupt this."""
         ...
 
     def judge(self, disk: CellDisk, *, damaged: bool) -> Judgement:
-        """Open, compare, go on. With ``damaged`` a bit was changed: then it may refuse, and lose its last unclosed
-        round.
+        """Recover, check the data, and check that new writes work. Raises DataLossError.
 
-        Raises LostError.
+        ``damaged`` means that a bit was flipped. The code may then refuse to start, or lose its last sync round if the
+        log was not closed.
         """
         ...
 
@@ -61,7 +61,7 @@ class Point:
 
 @dataclass(slots=True)
 class Cell:
-    """One failpoint under one fault, and what came of it."""
+    """One combination of failpoint and fault, with its outcome."""
 
     scenario: str
     point: Point
@@ -69,16 +69,16 @@ class Cell:
     seed: int = 0
     outcome: Outcome = "survived"
     reason: str = ""
-    """Of a refusal or a loss."""
+    """The reason for a refusal or data loss."""
     lives: int = 0
-    """How often the files were opened again and judged."""
+    """The number of recoveries that were verified."""
 
     def __str__(self) -> str:
         return f"{self.scenario}, call {self.point.number} ({self.point.name}), {self.fault.name}, seed {self.seed}"
 
 
 def rehearse(name: str, make: Callable[[], Scenario]) -> list[Point]:
-    """Play it without a fault, and judge it: its failpoints, in order. Raises LostError when even that is wrong."""
+    """Run and verify a scenario without faults, and return its failpoints in order. Raises DataLossError."""
     disk, scenario = CellDisk(name), make()
     points: list[Point] = []
     scenario.prepare(disk)
@@ -97,7 +97,7 @@ def rehearse(name: str, make: Callable[[], Scenario]) -> list[Point]:
 
 
 def cells(name: str, points: Sequence[Point], faults: Sequence[Fault], *, full: bool) -> Iterator[Cell]:
-    """What there is to play: with ``full`` each call, otherwise some of each name."""
+    """Yield the cells to run: every call with ``full``, otherwise a sample of calls and faults."""
     for point in points if full else _some(points):
         for fault in faults:
             if fault.applies(point.call.operation) and (full or fault.sampled):
@@ -106,7 +106,7 @@ def cells(name: str, points: Sequence[Point], faults: Sequence[Fault], *, full: 
 
 
 def _some(points: Sequence[Point]) -> list[Point]:
-    """One call of each name, in the middle of the life."""
+    """Return the middle call of each failpoint name."""
     by_name: dict[str, list[Point]] = {}
     for point in points:
         by_name.setdefault(point.name, []).append(point)
@@ -114,7 +114,7 @@ def _some(points: Sequence[Point]) -> list[Point]:
 
 
 def play(cell: Cell, make: Callable[[], Scenario], *, full: bool) -> Cell:
-    """Fill in the outcome."""
+    """Run a cell, and return it with its outcome filled in."""
     try:
         if cell.fault.again:
             _play_again(cell, make, full=full)
@@ -139,7 +139,7 @@ def _life(cell: Cell, make: Callable[[], Scenario]) -> tuple[CellDisk, Scenario]
         struck = repr(error)
     met = disk.journal[cell.point.number - 1] if len(disk.journal) >= cell.point.number else None
     if met != cell.point.call:
-        raise LostError(f"the life took another course than before: {met}, not {cell.point.call} ({struck})")
+        raise LostError(f"the run diverged from the fault-free run: {met}, not {cell.point.call} ({struck})")
     cell.fault.end(disk)
     return disk, scenario
 
@@ -154,7 +154,7 @@ def _judge(cell: Cell, disk: CellDisk, scenario: Scenario) -> None:
 
 
 def _play_again(cell: Cell, make: Callable[[], Scenario], *, full: bool) -> None:
-    """Strike the calls of the recovery, one a life, until a recovery is through before it is struck."""
+    """Cut the power at each call of the recovery in turn, one per run, until a recovery finishes first."""
     number = 0
     while number < (AGAIN_MAX if full else SAMPLE_AGAIN):
         number += 1

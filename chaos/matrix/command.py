@@ -1,7 +1,4 @@
-"""The options of ``raftkv matrix``.
-
-They stand apart from what they start, so that ``raftkv --help`` need not load it.
-"""
+"""The ``raftkv matrix`` command. It imports the matrix lazily, so that ``raftkv --help`` stays fast."""
 
 from __future__ import annotations
 
@@ -40,9 +37,9 @@ def matrix(
         ),
     ] = 1,
 ) -> None:
-    """Strike every file operation of the persistence layer with every kind of fault, and judge what is left.
+    """Inject every kind of fault at every file operation of the persistence layer, and verify recovery.
 
-    Prints a table of failpoints and faults. Exit code 1 when something acknowledged was lost.
+    Prints a table of failpoints and faults. Exits with code 1 if acknowledged data was lost.
     """
     from chaos.document import Place
     from chaos.matrix import report

@@ -1,4 +1,4 @@
-"""A node's directory: whose it is, and how it moves to another cluster."""
+"""Crash matrix scenarios for the data directory: creating it, moving it to another cluster, and moving data aside."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ STATE: Final = b"state up to 5"
 
 
 def open_as(disk: CellDisk, cluster: str) -> DataDirectory:
-    """As the node of this cluster would. Raises LostError when it says that it lost a log: none ever is."""
+    """Open the directory as a node of ``cluster``. Raises DataLossError if it reports a lost log."""
     directory = DataDirectory.open(PATH, node_id=NODE, cluster_id=cluster, new_disk_id=DISK, files=disk)
     if lost := directory.lost_log:
         raise LostError(lost)
@@ -39,24 +39,24 @@ def open_as(disk: CellDisk, cluster: str) -> DataDirectory:
 
 
 def begin_log(directory: DataDirectory, disk: CellDisk) -> Log:
-    """As a node does at its start."""
+    """Open the log and record its salt, as a node does at startup."""
     log = Log.open(directory.log_path, OPTIONS, disk)
     directory.begin_log(log.salt)
     return log
 
 
 class DirectoryLife:
-    """Created, opened again, given a log, moved to another cluster."""
+    """Creates a directory, reopens it, starts its log, and moves it to another cluster."""
 
     def __init__(self) -> None:
         self.clusters = [""]
-        """What it may belong to: the last that was certain, and what was begun since; "" for nobody's."""
+        """The acceptable owners: the last confirmed cluster and any change started since. "" means no identity."""
         self.restored = False
-        """Another directory was created for a cluster to which it is on its way (``raftkv restore``)."""
+        """Whether the second directory, which imitates ``raftkv restore``, was created."""
         self.log_begun = False
 
     def prepare(self, disk: CellDisk) -> None:
-        """Nothing was there before."""
+        """Start with an empty disk."""
 
     def live(self, disk: CellDisk) -> None:
         DataDirectory.create(RESTORED_PATH, RESTORED, disk).close()
@@ -93,12 +93,12 @@ class DirectoryLife:
         if self.restored and not damaged:
             with DataDirectory.open_stopped(RESTORED_PATH, disk) as directory:
                 if directory.identity != RESTORED:
-                    raise LostError(f"the directory that was created is that of {directory.identity}")
+                    raise LostError(f"the directory that was created has the identity {directory.identity}")
         if found not in self.clusters:
-            raise LostError(f"it belongs to {found or 'nobody'}, not to {' or '.join(self.clusters)}")
+            raise LostError(f"it belongs to {found or 'no cluster'}, not to {' or '.join(self.clusters)}")
         disk.power_cut(0, "nothing")
         if found and self._belongs_to(disk) != found:
-            raise LostError(f"that it belongs to {found} was not on the disk")
+            raise LostError(f"the recovered identity ({found}) was not durable")
         self._go_on(disk, found)
         return "survived"
 
@@ -112,7 +112,7 @@ class DirectoryLife:
     def _check_log(self, disk: CellDisk) -> None:
         with DataDirectory.open_stopped(PATH, disk) as directory:
             if self.log_begun and directory.log_salt != OPTIONS.salt:
-                raise LostError("that a log was begun is forgotten")
+                raise LostError("the identity has lost the log's salt")
             if lost := directory.lost_log:
                 raise LostError(lost)
             if directory.log_salt:
@@ -134,11 +134,11 @@ class DirectoryLife:
         disk.power_cut(0, "nothing")
         with open_as(disk, found or OTHER) as directory:
             if directory.created:
-                raise LostError("the identity that it was given after the recovery is not there")
+                raise LostError("the identity written after the recovery is missing")
 
 
 def fill(disk: CellDisk) -> None:
-    """The directory of a member that was killed: a snapshot, and a log."""
+    """Create the directory of a killed cluster member, with a snapshot and a log."""
     with open_as(disk, OLD) as directory:
         writer = SnapshotStore(directory.snapshot_path, disk).begin(
             SnapshotMeta(SNAPSHOT_INDEX, 3, wrap(Configuration.decode(THREE.encode(), 2), b"\x00entry 5"))
@@ -154,7 +154,7 @@ def fill(disk: CellDisk) -> None:
 
 
 class MoveLife:
-    """``raftkv recover``: the directory of a survivor becomes that of a new cluster's only member."""
+    """Runs ``raftkv recover``, which makes a survivor the only member of a new cluster."""
 
     def __init__(self) -> None:
         self.done = False
@@ -177,7 +177,7 @@ class MoveLife:
         try:
             self._recover(disk)
         except RaftKVError:
-            if self._cluster(disk) != NEW:  # it is done: a second time is refused
+            if self._cluster(disk) != NEW:  # rerunning a completed recovery is rejected
                 raise
 
     def judge(self, disk: CellDisk, *, damaged: bool) -> Judgement:
@@ -205,7 +205,7 @@ class MoveLife:
 
     @staticmethod
     def _check_untouched(disk: CellDisk) -> None:
-        """As long as it belongs to the old cluster, its log says nothing of a new one."""
+        """Check that the log has no new configuration while the directory still belongs to the old cluster."""
         overlay = OverlayFiles(disk)
         entries, _ = state_of(Log.open(f"{PATH}/log", OPTIONS, overlay))
         overlay.close()
@@ -214,9 +214,9 @@ class MoveLife:
 
     @staticmethod
     def _check(disk: CellDisk, *, damaged: bool) -> None:
-        """All entries, after them the configuration in which it is alone; and the snapshot.
+        """Check that the snapshot and all entries are present, followed by the single-member configuration.
 
-        With damage the last sync round may be gone, as the log had not been closed.
+        After a bit flip the last sync round may be missing, because the log was not closed.
         """
         with open_as(disk, NEW) as directory:
             entries, _ = state_of(Log.open(directory.log_path, OPTIONS, disk))
@@ -227,7 +227,7 @@ class MoveLife:
         payloads = {index: payload for payload, index, _ in entries}
         missing = [index for index in range(SNAPSHOT_INDEX + 1, LAST_INDEX + 1) if payloads.get(index) != _entry(index)]
         if missing and not (damaged and missing == [LAST_INDEX]):
-            raise LostError(f"entries {missing} are not there, or others")
+            raise LostError(f"entries {missing} are missing or changed")
         last, index, _ = entries[-1]
         alone = Configuration.decode(last, index)
         if alone.ids != (NODE,):
@@ -241,7 +241,7 @@ def _entry(index: int) -> bytes:
 
 
 class AsideLife:
-    """``raftkv repair``: log and snapshots are set aside, and the node begins anew as another disk."""
+    """Runs ``raftkv repair``, which moves the log and snapshots aside and gives the node a new disk id."""
 
     def __init__(self) -> None:
         self.done = False
@@ -263,7 +263,7 @@ class AsideLife:
         try:
             with open_as(disk, OLD) as directory:
                 if self.done and directory.disk_id != NEW_DISK:
-                    raise LostError("it was set aside, and the node is the disk that it was")
+                    raise LostError("the data was set aside, but the node still has its old disk id")
                 self._check(disk, directory)
             disk.power_cut(0, "nothing")
             with open_as(disk, OLD) as directory:
@@ -283,14 +283,14 @@ class AsideLife:
 
     @staticmethod
     def _check(disk: CellDisk, directory: DataDirectory) -> None:
-        """As it was under the old disk id, all in the place that was set aside under the new one; never less."""
+        """Check that all data is in place under the old disk id, or all of it is moved aside under the new one."""
         held = directory.log_path, directory.snapshot_path
         if directory.disk_id == NEW_DISK:
             if DISK not in directory.repairs:
-                raise LostError("the node does not know which disk it was")
+                raise LostError("the node has lost its former disk id")
             entries, _ = state_of(Log.open(directory.log_path, OPTIONS, disk))
             if entries:
-                raise LostError("it has its old log as a new disk")
+                raise LostError("the old log is present under the new disk id")
             aside = directory.asides()[-1]
             held = f"{aside}/log", f"{aside}/snapshots"
         entries, hard_state = state_of(Log.open(held[0], OPTIONS, OverlayFiles(disk)))

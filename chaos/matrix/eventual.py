@@ -1,4 +1,4 @@
-"""The log and the snapshots of eventual databases: counted, added and saved, until the disk fails."""
+"""The crash matrix scenario for the log and snapshots of eventual databases."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final
 
-import raftkv.commands  # noqa: F401 -- fills the table
+import raftkv.commands  # noqa: F401 -- registers the commands
 from chaos.matrix.cells import Judgement, LostError
 from chaos.matrix.faults import CellDisk
 from persistence.errors import PersistenceError
@@ -29,7 +29,7 @@ NOW_MS: Final = 1_700_000_000_000
 
 
 class _Writer(ForkedWriter):
-    """Writes at once, in this process: its calls are to be struck, too."""
+    """Writes snapshots synchronously in this process, so that faults can be injected into its calls."""
 
     _written = False
 
@@ -51,7 +51,7 @@ class _Writer(ForkedWriter):
 
 
 class EventualLife:
-    """Each write adds 1 to a counter and an element to a set; a second life begins in the middle."""
+    """Increments a counter and adds a set element in each write, and restarts halfway through."""
 
     def __init__(self) -> None:
         self.asked = self.certain = self.lives = 0
@@ -97,14 +97,14 @@ class EventualLife:
             if damaged:
                 return "refused"
             raise
-        least = self.certain - 1 if damaged else self.certain  # its last round may be taken for torn
+        least = self.certain - 1 if damaged else self.certain  # a bit flip in the last round looks like a torn write
         found = self._count(saved)
         if not least <= found <= self.asked:
             raise LostError(f"{found} writes are there, {self.certain} of {self.asked} were acknowledged")
         disk.power_cut(0, "nothing")
         again = self._open(disk)
         if self._count(again) != found:
-            raise LostError("what was shown after the recovery was not on the disk")
+            raise LostError("the recovered state was not durable")
         self._write(again)
         disk.power_cut(0, "scattered")
         if self._count(self._open(disk)) != found + 1:
@@ -113,7 +113,7 @@ class EventualLife:
 
     @staticmethod
     def _count(saved: Saved) -> int:
-        """How many writes are there, by both."""
+        """Return the number of writes present, checking that the counter and the set agree."""
         view = saved.store.views[DATABASE]
         counted, added = int(view.get(b"n") or 0), len(view.get(b"s") or ())
         if counted != added:

@@ -1,4 +1,4 @@
-"""What can happen at a failpoint: the columns of the matrix."""
+"""The faults that can be injected at a failpoint, which form the columns of the matrix."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from typing import Final
 from chaos.disk import SURVIVALS, Call, Disk, Killed, PowerCut, ProcessEnd, Survival
 
 SEEDS: Final = 3
-"""Of each survival that is random, in a full matrix."""
+"""The number of seeds per fault in a full run."""
 SAMPLED: Final = ("nothing", "names", "scattered")
-"""Survivals that a sample tries."""
+"""The power cut survival modes used in a sampled run."""
 AGAIN_MAX: Final = 40
-"""Calls of one recovery, at most, that are struck in turn."""
+"""The maximum number of calls in one recovery that get a second fault."""
 
 
 class CellDisk(Disk):
-    """A disk on which one thing goes wrong; a power cut leaves what the cell says."""
+    """A simulated disk with one injected fault and the cell's power cut survival mode."""
 
     def __init__(self, label: str) -> None:
         super().__init__(Random(label))  # noqa: S311 -- seeded on purpose
@@ -35,12 +35,12 @@ class CellDisk(Disk):
         self.on_call = self._flip_before
 
     def power_cut(self, seed: int | None = None, survival: Survival | None = None) -> None:
-        """As the cell says, unless it is said otherwise; the same whatever was drawn before."""
+        """Cut the power, by default with the cell's survival mode and a seed independent of earlier random draws."""
         self.cuts += 1
         super().power_cut(self._seed + self.cuts if seed is None else seed, survival or self.survival)
 
     def flip_after(self, number: int) -> None:
-        """Change a bit of what the call ``number``, a write, has written, right before the next call."""
+        """Flip a bit in the data written by call ``number``, just before the following call."""
         self.arm(0)
         self._mutations, self.flip_at = 0, number
 
@@ -53,7 +53,7 @@ class CellDisk(Disk):
                 self.flip_now()
 
     def flip_now(self) -> None:
-        """The bit turns over, if it has not and the file is still there."""
+        """Apply the pending bit flip, if there is one and its file still exists."""
         written, self._written = self._written, None
         if written is not None and written.path in self.names and written.length:
             offset = written.offset + self.rng.randrange(written.length)
@@ -64,22 +64,22 @@ class CellDisk(Disk):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """``column`` is where it is shown; several faults share one."""
+    """A fault to inject. Several faults can share one ``column`` of the table."""
 
     column: str
     name: str
     applies: Callable[[str], bool]
-    """To this operation."""
+    """Tests whether the fault applies to an operation."""
     raises: int | type[ProcessEnd] | None = None
     lasting: bool = False
     survival: Survival = "random"
     again: bool = False
-    """A second power cut strikes inside the recovery."""
+    """Whether a second power cut is injected during recovery."""
     sampled: bool = True
-    """Also in a sample."""
+    """Whether the fault is included in a sampled run."""
 
     def arm(self, disk: CellDisk, number: int) -> None:
-        """It is to strike at the ``number``-th call from now on."""
+        """Arm the fault for the ``number``-th call from now."""
         disk.survival = self.survival
         if self.raises is None:
             disk.flip_after(number)
@@ -87,7 +87,7 @@ class Fault:
             disk.arm(number, self.raises, lasting=self.lasting)
 
     def end(self, disk: CellDisk) -> None:
-        """The life is over, one way or the other: what the next one finds."""
+        """End the run with a power cut or a kill, leaving the disk as recovery will find it."""
         disk.capacity_bytes = None
         if self.raises is None:
             disk.flip_now()
@@ -122,6 +122,6 @@ FAULTS: Final = (
     Fault("EIO", "EIO", _any, errno.EIO),
     Fault("EIO", "EIO from here on", _any, errno.EIO, lasting=True, sampled=False),
     Fault("EROFS", "read-only from here on", _any, errno.EROFS, lasting=True),
-    Fault("flip", "a bit turns over", _writes),
+    Fault("flip", "bit flip", _writes),
 )
 COLUMNS: Final = tuple(dict.fromkeys(one.column for one in FAULTS))

@@ -1,6 +1,4 @@
-"""A whole node: replica, state machine, log and snapshots; alone, and as the follower of a
-group that is given a snapshot.
-"""
+"""Crash matrix scenarios for a whole node: as a single-node cluster, and as a follower that receives a snapshot."""
 
 from __future__ import annotations
 
@@ -25,7 +23,7 @@ from raftkv.machine.batch import PLAIN, Group, encode_group
 LIST: Final = b"list"
 VALUE_BYTES: Final = 400
 PROFILE: Final = Profile(
-    "matrix", "nothing by chance", snapshot_entries=1 << 30, retain_bytes=0, segment_bytes=8192, cache_bytes=4096, preallocate=True
+    "matrix", "no random faults", snapshot_entries=1 << 30, retain_bytes=0, segment_bytes=8192, cache_bytes=4096, preallocate=True
 )  # fmt: skip
 ELECTION_S: Final = 1.0
 SNAPSHOT_S: Final = 0.12
@@ -41,7 +39,7 @@ class Subject(Actor):
     def _start(self) -> None:
         try:
             super()._start()
-            self.rotten = True  # it may halt: the life is over then, and what it left is judged
+            self.rotten = True  # halting is allowed: it ends the run, and the files are then verified
         except (OSError, DirectoryError) as error:
             self.up, self.refusal = False, str(error)
         except Violation as violation:
@@ -52,7 +50,7 @@ class Subject(Actor):
 
 @dataclass(slots=True)
 class MatrixStage(Stage):
-    """A stage on which one node, the last, has the disk of a cell."""
+    """A simulated cluster whose last node uses the cell's disk."""
 
     disk: Disk = field(default_factory=Disk)
 
@@ -65,14 +63,14 @@ class MatrixStage(Stage):
 
 
 class NodeEndedError(RaftKVError):
-    """The node under test stopped, or was stopped: its life is over."""
+    """The node under test stopped or halted, which ends the run."""
 
 
 class GroupLife:
-    """What the lives of a node have in common: pushes to one list, and the state in the end.
+    """The base class of the node scenarios. Clients push unique elements to one list and never retry.
 
-    Every element is pushed once, by a client that does not ask again: what was acknowledged is there once, in order;
-    what was not may be there, once.
+    Acknowledged elements must be present exactly once and in order. Unacknowledged elements may be present at most
+    once.
     """
 
     nodes = 1
@@ -82,12 +80,12 @@ class GroupLife:
         self.script = prepared(self._stack)
         self.asked: list[bytes] = []
         self.acknowledged: list[tuple[bytes, int]] = []
-        """Element, and the place in the list that the client was told."""
+        """Each acknowledged element with the list length that its client received."""
 
-    # -- moves
+    # -- actions
     @property
     def stage(self) -> Stage:
-        """The group."""
+        """The simulated cluster."""
         return self.script.stage
 
     @property
@@ -98,7 +96,9 @@ class GroupLife:
         return member
 
     def do(self, line: str) -> None:
-        """One line of a script (:mod:`chaos.sim.verbs`). Raises NodeEndedError once the subject has ended."""
+        """Run one script line (:mod:`chaos.sim.verbs`). Raises NodeStoppedEarlyError if the node under test has
+        stopped.
+        """
         self.check()
         name, *words = line.split()
         try:
@@ -109,19 +109,19 @@ class GroupLife:
         self.check()
 
     def check(self) -> None:
-        """Raises NodeEndedError when the subject is down or has halted."""
+        """Raise NodeStoppedEarlyError if the node under test is down or halted."""
         subject = self.subject
         if not subject.up or subject.replica.core.halted:
             raise NodeEndedError(subject.refusal if not subject.up else subject.replica.core.halted)
 
     def push(self, node: str, count: int, *, among: str = "") -> None:
-        """So many clients push an element each, one after the other; messages arrive ``among`` these nodes, or all."""
+        """Push ``count`` elements in sequence, delivering messages only ``among`` the given nodes (default: all)."""
         for _ in range(count):
             self.push_one(self.stage.members[node])
             self.do(f"settle {among}")
 
     def push_one(self, member: Actor) -> None:
-        """A client pushes an element; its answer may come later."""
+        """Push one element through ``member``. The reply may arrive later."""
         element = b"%06d" % len(self.asked) + b"." * VALUE_BYTES
         self.asked.append(element)
 
@@ -133,7 +133,7 @@ class GroupLife:
         self.stage.settle()
 
     def restart(self) -> None:
-        """The subject stops as a process that is told to, and starts again."""
+        """Stop the node under test cleanly and start it again."""
         subject = self.subject
         subject.call(subject.log.close)
         self.check()
@@ -143,14 +143,14 @@ class GroupLife:
         self.check()
 
     def snapshot(self, node: str) -> None:
-        """The node writes a snapshot, if it can."""
+        """Make ``node`` take a snapshot, if it can."""
         member = self.stage.members[node]
         member.call(member.replica.take_snapshot)
         self.script.elapse([member], SNAPSHOT_S)
         self.check()
 
     def prepare_segment(self) -> None:
-        """What the preparing thread does, which lets a full disk pass."""
+        """Preallocate a segment as the preallocator thread would, ignoring disk errors."""
         subject = self.subject
         with suppress(OSError):
             subject.call(subject.log._spares.prepare)
@@ -158,7 +158,7 @@ class GroupLife:
 
     # -- the scenario
     def prepare(self, disk: CellDisk) -> None:
-        """Nothing was there before."""
+        """Start with an empty disk."""
 
     def live(self, disk: CellDisk) -> None:
         self.script.stage = MatrixStage(self.nodes, label="matrix", profile=PROFILE, disk=disk)
@@ -168,11 +168,11 @@ class GroupLife:
             raise NodeEndedError(str(violation)) from violation
 
     def play(self) -> None:
-        """The life."""
+        """Run the scenario's workload."""
         raise NotImplementedError
 
     def _end(self) -> None:
-        """The process is gone; what the disk has lost, it has lost."""
+        """Mark the process of the node under test as dead, without changing the data on its disk."""
         subject = self.subject
         if subject.up:
             subject.up = False
@@ -181,7 +181,7 @@ class GroupLife:
         subject.disk.locks.clear()
         subject.clock.settle()
 
-    def open(self, disk: CellDisk) -> None:  # noqa: ARG002 -- the subject has it
+    def open(self, disk: CellDisk) -> None:  # noqa: ARG002 -- the node under test already has the disk
         self._end()
         self.subject.start()
         self._end()
@@ -212,9 +212,10 @@ class GroupLife:
         return "survived"
 
     def _serve(self, *, damaged: bool) -> None:
-        """The group takes a write, and all its nodes apply it. Raises LostError.
+        """Run the cluster until it commits a write and all nodes apply it. Raises DataLossError.
 
-        With damage the subject may have forgotten what it acknowledged; then only another leader gives it that again.
+        After a bit flip, the node under test may have lost entries that it acknowledged. Only a new leader resends
+        those.
         """
         members = list(self.stage.members.values())
         self.stage.network.partition([])
@@ -233,7 +234,7 @@ class GroupLife:
             else:
                 self.script.elapse(members, CATCH_UP_S)
         self.check()
-        raise LostError(f"the group does not serve: {', '.join(one.state() for one in members)}")
+        raise LostError(f"the cluster is unavailable: {', '.join(one.state() for one in members)}")
 
     def _elect(self, candidate: Actor) -> None:
         if self.nodes == 1:
@@ -243,7 +244,7 @@ class GroupLife:
                 VERBS["elect"](self.script, Arguments([candidate.id]))
 
     def _compare(self, *, damaged: bool) -> None:
-        """The list is what clients were told; all nodes agree. Raises LostError."""
+        """Check that all nodes agree and that the list matches the clients' replies. Raises DataLossError."""
         self.check()
         digests = {member.machine.digest() for member in self.stage.members.values()}
         if len(digests) > 1:
@@ -254,8 +255,8 @@ class GroupLife:
             raise LostError("an element is there twice, or in another order, or was never pushed")
         lost = [place for element, place in self.acknowledged if found[place - 1 : place] != [element]]
         if lost and not (damaged and self.nodes == 1 and len(lost) == 1):
-            raise LostError(f"the list has {len(found)} elements; not as was acknowledged are those at {lost}")
-        if self.stage.violations and not damaged:  # a bit of the last round may have cost what was acknowledged with it
+            raise LostError(f"the list has {len(found)} elements; acknowledged elements are missing or changed at {lost}")
+        if self.stage.violations and not damaged:  # a bit flip in the last round may lose that round's acknowledged writes
             raise LostError("; ".join(self.stage.violations))
 
     def _elements(self) -> list[bytes]:
@@ -265,7 +266,7 @@ class GroupLife:
 
 
 class AloneLife(GroupLife):
-    """A group of one: save and apply, snapshots, compaction, stop and start."""
+    """A single-node cluster that writes, takes snapshots, compacts its log and restarts."""
 
     def play(self) -> None:
         self.check()
@@ -284,7 +285,7 @@ class AloneLife(GroupLife):
 
 
 class FollowerLife(GroupLife):
-    """A member of three: it leads for a while, its entries are overwritten, it is given a snapshot, it restarts."""
+    """One node of three that leads briefly, has entries overwritten, receives a snapshot and restarts."""
 
     nodes = 3
 

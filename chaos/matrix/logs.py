@@ -1,4 +1,4 @@
-"""The log by itself, beside a list of all the states that it was in."""
+"""Crash matrix scenarios for the write-ahead log, checked against a list of every state that the log was in."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ State = tuple[tuple[tuple[bytes, int, int], ...], tuple[int, str | None]]
 
 @cache
 def payload(index: int, term: int, size: int = 600) -> bytes:
-    """Different for every entry; every other one compressible."""
+    """Return a payload that is unique to the entry. Payloads at odd indexes are compressible."""
     if index % 2:
         return (b"%d.%d." % (index, term)) * (size // 4)
     seed = zlib.crc32(b"%d.%d" % (index, term))
@@ -34,35 +34,35 @@ def payload(index: int, term: int, size: int = 600) -> bytes:
 
 
 def state_of(log: Log) -> State:
-    """Everything an owner can see."""
+    """Return the log's visible state: its entries, term and vote."""
     entries = log.entries(log.first_index, log.entry_count) if log.last_index else []
     return tuple(entries), (log.hard_state.term, log.hard_state.voted_for)
 
 
 class PreparingLog(Log):
-    """Prepares the next segment when it is told to, not on a thread."""
+    """A log that preallocates segments on request instead of on a thread."""
 
     def prepare_segment(self, *, give_up: bool = False) -> None:
-        """What the preparing thread does. Raises OSError."""
+        """Preallocate a segment as the preallocator thread would. Raises OSError."""
         if self._spares.wanted or give_up:
             self._spares.prepare(lambda: give_up)
 
 
 class LogLife:
-    """Save: group commit, votes, truncation, rolling, compaction, recycling, clearing, stop and start."""
+    """Exercises group commit, votes, truncation, rollover, compaction, recycling, clearing and a restart."""
 
     def __init__(self) -> None:
         self.states: list[State] = [((), (0, None))]
         self.acknowledged = 0
-        """Number of the newest state that is certain."""
+        """The position in ``states`` of the newest acknowledged state."""
         self.before_last_round = 0
-        """What was acknowledged when the last round began: damage in that one may look like a torn write."""
+        """The value of ``acknowledged`` before the last round, in which a bit flip may look like a torn write."""
         self._log: PreparingLog | None = None
         self._opened_at = 0
-        """Number of the state at which the log was opened, from which it counts."""
+        """The position in ``states`` at which the log was opened. Its sequence numbers count from there."""
 
     def prepare(self, disk: CellDisk) -> None:
-        """An earlier life: a torn tail, a file in preparation, a spare of another size."""
+        """Leave the remains of a crash: a torn tail, a half-preallocated file, and a spare of the wrong size."""
         log = self._open(disk)
         self._append(4, 1)
         self._sync()
@@ -85,7 +85,7 @@ class LogLife:
         self._sync()
         self.acknowledged = len(self.states) - 1
         log.close()
-        self.before_last_round = self.acknowledged  # the mark vouches for all rounds
+        self.before_last_round = self.acknowledged  # the closing mark proves that all rounds were durable
         log = self._open(disk)
         log.set_hard_state(9, None)
         self._note()
@@ -93,7 +93,7 @@ class LogLife:
         self._sync()
         self._append(2, 9)
         if self._opened_at + log.sequence != len(self.states) - 1:
-            raise AssertionError("the log counts its changes in another way than this scenario")
+            raise AssertionError("the log counts its changes differently from this scenario")
 
     def _workload(self, log: PreparingLog) -> None:
         self._append(6, 1)
@@ -126,7 +126,7 @@ class LogLife:
         self._sync()
 
     def _group_commit(self) -> None:
-        """Written, and while the disk is at it, more is appended; with the sync the first of it counts."""
+        """Append more entries while a sync is in flight. That sync acknowledges only the earlier entries."""
         log = self._current()
         log.begin_sync()
         written = len(self.states) - 1
@@ -148,7 +148,7 @@ class LogLife:
         if found not in self.states[self.acknowledged :]:
             raise LostError(f"the log came back in a state that was not among the last {len(self.states)}")
         self.states.append(found)
-        self._opened_at = self.acknowledged = len(self.states) - 1  # what a recovery shows it has made durable
+        self._opened_at = self.acknowledged = len(self.states) - 1  # a recovered state must be durable
         return log
 
     def _append(self, count: int, term: int) -> None:
@@ -179,22 +179,22 @@ class LogLife:
             return "refused"
         if found not in self.states[certain:]:
             where = [number for number, one in enumerate(self.states) if one == found]
-            raise LostError(f"state {certain} or later was acknowledged, what is there is {where or 'no state at all'}")
+            raise LostError(f"state {certain} or later was acknowledged, but the log is in {where or 'no known state'}")
         self._go_on(disk, found)
         return "survived"
 
     def _told(self) -> int:
-        """Number of the state that the log itself said was durable."""
+        """Return the position in ``states`` that the log itself reported as durable."""
         return self._opened_at + (self._log.durable_sequence if self._log else 0)
 
     @staticmethod
     def _go_on(disk: CellDisk, found: State) -> None:
-        """What it shows is on the disk, and it can be used."""
+        """Check that the recovered state is durable and that the log accepts new writes."""
         hasty = copy.deepcopy(disk)
         Log.open(DIRECTORY, OPTIONS, hasty)
         hasty.power_cut(0, "nothing")
         if state_of(Log.open(DIRECTORY, OPTIONS, hasty)) != found:
-            raise LostError("what the recovered log showed was not on the disk")
+            raise LostError("the recovered log was not durable")
         log = Log.open(DIRECTORY, OPTIONS, disk)
         for _ in range(16):
             log.append(log.last_index + 1, 1 << 20, payload(log.last_index + 1, 1 << 20))
@@ -206,9 +206,7 @@ class LogLife:
 
 
 class FullDiskLife(LogLife):
-    """The disk fills up: in a write, at a new segment, while one is prepared; the reserve is
-    given back and made again.
-    """
+    """Fills the disk during a write, a rollover and a preallocation, releasing and reallocating the reserve."""
 
     def prepare(self, disk: CellDisk) -> None:
         self._open(disk)
@@ -219,14 +217,14 @@ class FullDiskLife(LogLife):
         self._append(2, 1)
         self._sync()
         disk.capacity_bytes = disk.used_bytes + 100
-        with suppress(OSError):  # the thread that prepares lets it pass
+        with suppress(OSError):  # the preallocator thread ignores errors too
             log.prepare_segment()
         self._append(2, 1)
         self._sync()
         with suppress(OSError):
             reserve.make()
             disk.capacity_bytes = None
-            reserve.make()  # after a shortage it sees whether there is more
+            reserve.make()  # after a shortage this also probes for extra space
         log = self._again(disk, RESERVE_BYTES // 2)
         disk.capacity_bytes = disk.used_bytes
         log.append(log.last_index + 1, 2, payload(log.last_index + 1, 2, 9000))
@@ -238,7 +236,7 @@ class FullDiskLife(LogLife):
         self._reserve(disk, 0)
 
     def _again(self, disk: CellDisk, reserve_bytes: int) -> PreparingLog:
-        """There is space again; the node starts anew, with a smaller reserve."""
+        """Lift the capacity limit and reopen the log with a smaller reserve."""
         disk.capacity_bytes = None
         self._reserve(disk, RESERVE_BYTES)
         self._current().close()

@@ -1,9 +1,9 @@
-"""Bugs, one at a time, that the matrix must find: it must be able to fail.
+"""Injected bugs that the crash matrix must detect, which show that it can fail.
 
-Most are made by leaving out one sync: for each failpoint that is one, the disk does nothing there
-(:func:`left_out`). That no cell is lost then would mean that the sync is of no use, or that the matrix is blind;
-those of which the first is true are in :data:`OF_NO_USE_ALONE`, with the reason. The others, in :data:`PLANTS`,
-are mistakes of order and of trust, as people make them.
+Most bugs omit one sync: :func:`skipped_sync` turns the sync at a failpoint into a no-op. If no cell then loses data,
+either the sync is redundant or the matrix has a blind spot. :data:`REDUNDANT_SYNCS` lists the redundant ones with
+reasons. :data:`INJECTED_BUGS` holds the other bugs, which are typical mistakes of ordering and of trusting unsynced
+data.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from persistence.writer import LogWriter
 from raftkv.server.eventual import Saved
 
 OF_NO_USE_ALONE: Final = {
-    "close: sync segment": "the mark of a clean stop only tells damage in the last round from a torn write",
-    "set aside: syncdir damaged-1": "what is set aside is kept to be looked at; the node gets everything from the others",
-    "open stopped directory: syncdir n1": "whoever changes a stopped node's directory writes its identity anew, and syncs",
+    "close: sync segment": "the closing mark only distinguishes corruption in the last round from a torn write",
+    "set aside: syncdir damaged-1": "damaged data is kept only for inspection; the node resynchronizes from its peers",
+    "open stopped directory: syncdir n1": "every change to a stopped node's directory rewrites and syncs its identity",
 }
-"""Failpoint: why nothing is lost without this sync."""
+"""The failpoints whose sync can be omitted without data loss, each with the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plant:
-    """The mistake, the scenario in which it is found, and what is in the place of what."""
+    """A bug: its description, the scenario that detects it, and the attribute to patch."""
 
     mistake: str
     scenario: str
@@ -48,7 +48,7 @@ class Plant:
 
 @contextmanager
 def left_out(name: str) -> Iterator[None]:
-    """Inside, the syncs at the failpoint of this name do nothing."""
+    """Turn the syncs at the failpoint ``name`` into no-ops for the duration of the context."""
 
     def lies(call: Call) -> bool:
         return name_of(called_from(), call) == name
@@ -59,7 +59,7 @@ def left_out(name: str) -> Iterator[None]:
 
 @contextmanager
 def planted(plant: Plant) -> Iterator[None]:
-    """Inside, the product has this bug."""
+    """Patch the bug into the production code for the duration of the context."""
     with mock.patch.object(plant.owner, plant.attribute, plant.replacement):
         yield
 
@@ -146,7 +146,7 @@ def _cut_before_it_is_saved(self: Any, log_bytes_max: int) -> bool:
 
 PLANTS: Final = {
     "cut-before-it-is-saved": Plant(
-        "the log of eventual databases is cut before the snapshot is there",
+        "the log of eventual databases is compacted before the snapshot exists",
         "eventual",
         Saved,
         "care",
@@ -159,14 +159,14 @@ PLANTS: Final = {
         "a round of group commit counts without its sync", "log", LogWriter, "sync", _count_without_sync
     ),
     "believe-the-cache": Plant(
-        "after a failed sync the tail is believed as the cache shows it",
+        "after a failed sync the tail in the page cache is trusted",
         "log",
         Tail,
         "settle",
         _believe_the_cache,
     ),
     "retire-unsynced": Plant(
-        "segments are given up before it is durable that nobody needs them",
+        "segments are retired before the compaction record is durable",
         "log",
         LogWriter,
         "write",
@@ -176,17 +176,17 @@ PLANTS: Final = {
         "older snapshots are deleted before the new one is there", "snapshots", SnapshotStore, "publish", _prune_first
     ),
     "identity-in-place": Plant(
-        "the identity is written over itself", "directory", directory, "_write_identity", _write_in_place
+        "the identity is overwritten in place", "directory", directory, "_write_identity", _write_in_place
     ),
     "mark-outlives-log": Plant(
-        "a log is set aside, and the identity says that there is one",
+        "a log is set aside, but the identity still records one",
         "set aside",
         DataDirectory,
         "set_aside",
         _set_aside_and_keep_the_mark,
     ),
     "move-in-memory": Plant(
-        "the log is changed before the directory says that it is on its way to another cluster",
+        "the log is changed before the directory is marked as moving to another cluster",
         "move",
         DataDirectory,
         "begin_move",

@@ -1,4 +1,4 @@
-"""The matrix as a table: a row for each failpoint of each scenario, a column for each kind of fault."""
+"""Runs the crash matrix and formats it as a table, with a row per failpoint and a column per kind of fault."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ LOSSES_SHOWN: Final = 20
 
 @dataclass(slots=True)
 class Matrix:
-    """All cells that were played, and where the product was met."""
+    """The results of a run: its cells and the call sites that it reached."""
 
     played: list[Cell] = field(default_factory=list)
     places: set[tuple[str, int, str]] = field(default_factory=set)
-    """(file, line, operation) of all calls of all rehearsals."""
+    """The (file, line, operation) of every call in the fault-free runs."""
 
     @property
     def lost(self) -> list[Cell]:
-        """What must not be."""
+        """The cells that lost data."""
         return [one for one in self.played if one.outcome == "LOST"]
 
     @property
     def lives(self) -> int:
-        """How often files were opened again and judged."""
+        """The number of recoveries that were verified."""
         return sum(one.lives for one in self.played)
 
     def rows(self) -> list[tuple[str, str, dict[str, str]]]:
-        """(scenario, failpoint, sign by column), in the order of the lives."""
+        """Return (scenario, failpoint, result per column) rows in execution order."""
         outcomes: dict[tuple[str, str], dict[str, Counter[str]]] = {}
         for cell in self.played:
             row = outcomes.setdefault((cell.scenario, cell.point.name), {})
@@ -52,7 +52,7 @@ def _sign(outcomes: Counter[str]) -> str:
 
 
 def run(names: Sequence[str], *, full: bool, jobs: int = 1, call: int | None = None) -> Matrix:
-    """Play the cells of these scenarios (of one ``call``); the result is the same for any number of ``jobs``."""
+    """Run the cells of the named scenarios, optionally for one ``call`` only. ``jobs`` does not affect the result."""
     matrix = Matrix()
     work: list[tuple[Cell, bool]] = []
     for name in names:
@@ -69,13 +69,13 @@ def run(names: Sequence[str], *, full: bool, jobs: int = 1, call: int | None = N
 
 
 def play_one(work: tuple[Cell, bool]) -> Cell:
-    """For a process of a pool."""
+    """Run one cell. This is the entry point for pool workers."""
     cell, full = work
     return play(cell, SCENARIOS[cell.scenario], full=full)
 
 
 def table(matrix: Matrix) -> str:
-    """In Markdown."""
+    """Format the results as a Markdown table."""
     lines = [f"| scenario | failpoint | {' | '.join(COLUMNS)} |", "|---|---|" + "---|" * len(COLUMNS)]
     before = ""
     for scenario, point, signs in matrix.rows():
@@ -86,18 +86,18 @@ def table(matrix: Matrix) -> str:
 
 
 def summary(matrix: Matrix) -> str:
-    """A line, and what was lost."""
+    """Format a one-line summary, followed by any cells that lost data."""
     outcomes = Counter(one.outcome for one in matrix.played)
     points = {(one.scenario, one.point.number) for one in matrix.played}
     text = (
         f"{len(points)} file operations with {len(matrix.rows())} names, {len(matrix.played)} cells, {matrix.lives} recoveries "
-        f"judged: {outcomes['survived']} survived, {outcomes['refused']} refused, {outcomes['LOST']} lost"
+        f"verified: {outcomes['survived']} survived, {outcomes['refused']} refused, {outcomes['LOST']} lost"
     )
     return "\n".join([text, *losses(matrix.lost)])
 
 
 def losses(lost: Iterable[Cell]) -> list[str]:
-    """Each with the command that plays it again."""
+    """Describe each cell that lost data, with the command that reproduces it."""
     shown = [
         f"LOST {one}: {one.reason}\n  raftkv matrix --scenario {one.scenario} --call {one.point.number}" for one in lost
     ]

@@ -1,7 +1,7 @@
-"""Where the product changes files: every such call in its source, and the name of one that was made.
+"""Finds the call sites in the production code that modify files, and names the failpoints at which they run.
 
-The list comes from the source (a call of one of the mutating methods of :mod:`persistence.files`), so that a new call
-is on it without anybody's help. What implements the port itself is not: it stands below the simulated disk.
+The list is built by parsing the source for calls to the mutating methods of :mod:`persistence.files`, so new calls are
+included automatically. Implementations of that interface are excluded, because the simulated disk replaces them.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from chaos.disk import Call
 ROOT: Final = Path(__file__).resolve().parents[2]
 PRODUCT: Final = ("persistence", "raftkv")
 BELOW: Final = frozenset({"persistence/files.py", "persistence/overlay.py", "raftkv/server/telemetry/timing.py"})
-"""Implementations of the port."""
+"""The implementations of the Files interface."""
 NOT_STRUCK: Final = frozenset({"raftkv/server/access/trail.py"})
-"""The audit trail is a log for people: no start reads it, and a crash may cut off its end (docs/users.md)."""
+"""Files exempt from fault injection. Startup never reads the audit log, and a crash may truncate it (docs/users.md)."""
 METHODS: Final = {
     "pwrite": "write",
     "truncate": "truncate",
@@ -33,7 +33,7 @@ METHODS: Final = {
     "make_dir": "mkdir",
     "lock": "lock",
 }
-"""Method of the port and the operation that it is; ``open`` with ``create`` is the tenth."""
+"""The operation of each mutating method. ``open`` with ``create`` is handled separately."""
 
 PHASES: Final = {
     "Spares.prepare": "prepare",
@@ -78,7 +78,7 @@ PHASES: Final = {
     "DataDirectory.create": "create directory",
     "DataDirectory.open_stopped": "open stopped directory",
 }
-"""What a function is about, in words. One that is not here is called by its own name."""
+"""The phase shown in failpoint names for each function. Unlisted functions appear under their own name."""
 
 KINDS: Final = (
     (".wal", "segment"),
@@ -104,7 +104,7 @@ class Site(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Where a call was made: file and line, what the code was about, and the function."""
+    """The file and line from which a call was made, and the phase that the code was in."""
 
     path: str
     line: int
@@ -112,7 +112,7 @@ class Place(NamedTuple):
 
 
 def sites() -> list[Site]:
-    """All calls in the product that change files."""
+    """Return all call sites in the production code that modify files."""
     found = []
     for folder in PRODUCT:
         for path in sorted((ROOT / folder).rglob("*.py")):
@@ -139,18 +139,18 @@ def _calls(path: Path) -> list[tuple[tuple[int, int], str]]:
 
 
 def _is_of_something_else(function: ast.Attribute, operation: str) -> bool:
-    """``os.rename`` and ``path.unlink()`` go past the port: command line tools do that, outside of a node's data."""
+    """Return whether a call bypasses Files, like ``os.rename``. CLI tools do so outside a node's data directory."""
     value = ast.unparse(function.value).rpartition(".")[2]
     return operation in ("rename", "unlink", "truncate", "lock") and value not in ("files", "_files", "file", "_file")
 
 
 def reached(site: Site, places: set[tuple[str, int, str]]) -> bool:
-    """Whether one of the ``places`` (file, line, operation) is it."""
+    """Return whether ``site`` is among the executed ``call_sites`` (file, line, operation)."""
     return any((site.path, line, site.operation) in places for line in range(site.lines[0], site.lines[1] + 1))
 
 
 def place_of(frame: FrameType | None) -> Place:
-    """The innermost line of the product that led here, and the phase of the innermost function that has one."""
+    """Return the innermost production line on the stack, with the phase of the innermost function that has one."""
     where: tuple[str, int] | None = None
     phase = own = ""
     while frame is not None:
@@ -168,7 +168,7 @@ def place_of(frame: FrameType | None) -> Place:
 
 @cache
 def _in_product(filename: str) -> str:
-    """The path within the repository of a source of the product; empty for others."""
+    """Return the repository-relative path of a production source file, or empty for any other file."""
     if not filename.startswith(f"{ROOT}{os.sep}"):
         return ""
     name = os.path.relpath(filename, ROOT).replace(os.sep, "/")
@@ -176,17 +176,17 @@ def _in_product(filename: str) -> str:
 
 
 def called_from() -> Place:
-    """For a hook of the disk: who made the call."""
+    """Return the location in the production code that made the current disk call. For use in disk hooks."""
     return place_of(sys._getframe(1))
 
 
 def kind_of(path: str) -> str:
-    """A file by its role."""
+    """Return the kind of a file, such as ``segment``, or its name if it has no known suffix."""
     name = os.path.basename(path)  # noqa: PTH119 -- paths of the disk are strings
     return next((kind for suffix, kind in KINDS if name.endswith(suffix)), name)
 
 
 def name_of(place: Place, call: Call) -> str:
-    """The failpoint's name, such as ``roll: rename spare -> segment``."""
+    """Return the failpoint's name, such as ``roll: rename spare -> segment``."""
     target = f" -> {kind_of(call.target)}" if call.target else ""
     return f"{place.phase}: {call.operation} {kind_of(call.path)}{target}"

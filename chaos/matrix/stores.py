@@ -1,4 +1,4 @@
-"""Snapshots by themselves: written, received, published, pruned, replaced."""
+"""Crash matrix scenarios for the snapshot store: writing, receiving, publishing, pruning and replacing snapshots."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ LEVEL: Final = 1
 
 
 def content(index: int) -> bytes:
-    """Of the snapshot at ``index``: several chunks that hardly compress."""
+    """Return the content of the snapshot at ``index``: incompressible, and longer than one chunk."""
     return Random(index).randbytes(CHUNK_BYTES + 1000 * index)  # noqa: S311 -- seeded on purpose
 
 
 def write(store: SnapshotStore, index: int) -> SnapshotInfo:
-    """A snapshot of ``index`` by this node."""
+    """Write and commit the snapshot at ``index``."""
     writer = store.begin(SnapshotMeta(index, 1, b"extra"), LEVEL)
     writer.write(content(index))
     return writer.commit()
 
 
 def at_leader(index: int) -> tuple[SnapshotStore, SnapshotInfo]:
-    """A snapshot of another node."""
+    """Write the snapshot at ``index`` on a separate disk, as a leader would have it."""
     elsewhere = Disk()
     elsewhere.make_dir("leader")
     theirs = SnapshotStore("leader/snapshots", elsewhere)
@@ -47,11 +47,11 @@ def at_leader(index: int) -> tuple[SnapshotStore, SnapshotInfo]:
 
 
 class StoreLife:
-    """Writes three (the first is pruned), gives one up, and receives from another node."""
+    """Writes three snapshots (pruning the first), abandons others, and receives snapshots from a leader."""
 
     def __init__(self) -> None:
         self.certain = 0
-        """Index of the newest that was published."""
+        """The index of the newest published snapshot."""
 
     def prepare(self, disk: CellDisk) -> None:
         _, info = at_leader(38)
@@ -73,7 +73,7 @@ class StoreLife:
         self._receive(disk)
 
     def _receive(self, disk: CellDisk) -> None:
-        """One that is given up, one that arrives damaged, one over a restart."""
+        """Receive three snapshots: one aborted, one corrupt, and one resumed after a restart."""
         theirs, info = at_leader(38)
         store = SnapshotStore(DIRECTORY, disk)
         incoming = store.receive(info.name, info.size_bytes, info.seal)
@@ -105,7 +105,7 @@ class StoreLife:
             raise LostError(f"the snapshot at {self.certain} was published, the newest one is at {index}")
         disk.power_cut(0, "nothing")
         if self._newest(SnapshotStore(DIRECTORY, disk)) != index:
-            raise LostError(f"the snapshot at {index} was shown, and was not on the disk")
+            raise LostError(f"the snapshot at {index} was recovered, but was not durable")
         write(SnapshotStore(DIRECTORY, disk), 50)
         disk.power_cut(0, "scattered")
         again = SnapshotStore(DIRECTORY, disk)
@@ -122,12 +122,12 @@ class StoreLife:
         if info is None:
             return 0
         if b"".join(store.read(info)) != content(info.index):
-            raise LostError(f"the snapshot at {info.index} has another content than was written")
+            raise LostError(f"the snapshot at {info.index} differs from what was written")
         return info.index
 
 
 class ReplacingLife:
-    """A state repair replaces more snapshots than are kept, one of them by a file of the same name."""
+    """Runs a state repair that replaces more snapshots than are kept, one of them under the same name."""
 
     OLD: Final = range(10, 11 + REPLACED_MAX)
 

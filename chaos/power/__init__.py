@@ -1,12 +1,11 @@
-"""Power cuts and failed writes on the real file system, for real processes: a preloaded library keeps
-what of a directory is durable.
+"""Simulates power cuts and failed writes for real processes on a real file system.
 
-:func:`build` compiles ``shim.c`` (whose head says what counts as durable). A process that is started with
-:meth:`Power.environment` writes as ever; when it is dead, :meth:`Power.cut` puts what was durable in the place of what
-it wrote. So it stands below ``OsFiles``, and needs nothing of the program: any that CPython runs will do, on Linux.
+:func:`build` compiles ``shim.c``, a preloaded library that keeps a shadow copy of a directory's durable state. Its
+header comment defines what counts as durable. A process started with :meth:`Power.environment` writes normally. After
+it dies, :meth:`Power.cut` replaces its files with the shadow copy. The shim works below ``OsFiles`` and needs no
+cooperation, so it suits any CPython program on Linux.
 
-What it cannot say: what a kernel or a disk does that keeps more than it promised.
-:mod:`chaos.disk` has those survivals.
+The shim always loses all unsynced data. :mod:`chaos.disk` covers the cases in which some of it survives.
 """
 
 from __future__ import annotations
@@ -37,9 +36,9 @@ sync(os.path.dirname(sys.argv[1]))
 
 
 def build(directory: Path) -> Path:
-    """The library, made in ``directory``.
+    """Compile the shim into ``directory`` and return the library's path.
 
-    Raises FileNotFoundError without ``cc``, CalledProcessError when it refuses.
+    Raises FileNotFoundError if ``cc`` is missing, or CalledProcessError if compilation fails.
     """
     library = directory / "power.so"
     subprocess.run(["cc", *_FLAGS, "-o", library, SOURCE, "-ldl"], check=True)
@@ -47,9 +46,10 @@ def build(directory: Path) -> Path:
 
 
 class Power:
-    """The power of the disk that holds the directory ``data``; its durable state stands beside it, in ``shadow``.
+    """Controls simulated power cuts for the directory ``data``, whose durable state is kept in ``shadow``.
 
-    What is in ``data`` already is durable. One process writes there at a time, with the children that it forks.
+    The existing contents of ``data`` count as durable. Only one process and its forked children may write there at a
+    time.
     """
 
     def __init__(self, library: Path, data: Path) -> None:
@@ -59,9 +59,9 @@ class Power:
         self._begin()
 
     def environment(self, strike: str = "") -> dict[str, str]:
-        """Variables for the process.
+        """Return the environment variables that load the shim into a process.
 
-        ``strike``: it dies right before a call, as ``"<n> <pattern>"`` (see ``shim.c``).
+        ``strike`` (``"<n> <pattern>"``, see ``shim.c``) kills the process just before the n-th matching call.
         """
         return {
             "LD_PRELOAD": str(self._library),
@@ -71,25 +71,25 @@ class Power:
         }
 
     def fail(self, what: str) -> None:
-        """From now on: what a write or a sync of the running process meets, as
-        ``"<n> <how> <pattern>"`` (see ``shim.c``).
+        """Make a future write or sync of the running process fail. ``what`` is ``"<n> <how> <pattern>"`` (see
+        ``shim.c``).
         """
         part = self.shadow / "fail.part"
         part.write_text(what)
         part.rename(self.shadow / "fail")
 
     def struck(self) -> str:
-        """The call that the last strike or failure hit, and forget it; empty when there was none."""
+        """Return and clear the call that the last injected kill or failure hit, or empty if there was none."""
         note = self.shadow / "struck"
         text = note.read_text() if note.exists() else ""
         note.unlink(missing_ok=True)
         return text
 
     def cut(self) -> None:
-        """The power goes: what was not synced is gone. The process must be dead."""
+        """Cut the power, discarding all unsynced changes. The process must already be dead."""
         gone = self.data.with_name(f"{self.data.name}.gone")
         gone.mkdir()
-        # Out of the way first: a child that was killed with its parent may be inside its last system call.
+        # Move the directories away first: a child killed with its parent may still be in its last system call.
         durable = self.shadow.rename(gone / "durable") / "dirs" / str(self.data.parent.stat().st_ino) / self.data.name
         if self.data.exists():
             self.data.rename(gone / "data")

@@ -1,32 +1,32 @@
-/* A disk that loses its power, below a program that knows nothing of it: preloaded, it stands between libc and
- * the kernel, and keeps beside one directory what of it is durable. chaos/power/__init__.py says how to use it.
+/* An LD_PRELOAD library that simulates power loss for an unmodified program. It intercepts libc file calls and keeps a
+ * shadow copy of the durable state of one directory. chaos/power/__init__.py explains how to use it.
  *
- *   POWER_ROOT    the directory; an absolute path without symbolic links. It need not be there yet
- *   POWER_SHADOW  where its durable state is kept: same file system, not below POWER_ROOT, with these directories:
+ *   POWER_ROOT    the directory: an absolute path without symbolic links. It need not exist yet
+ *   POWER_SHADOW  the shadow copy: on the same file system, outside POWER_ROOT, with these subdirectories:
  *       content/<inode>   the durable bytes of a file
- *       dirs/<inode>      the durable names of a directory: symbolic links into content/ and dirs/
- *       pins/<inode>      a hard link to the file itself, so that its number is not given to another
- *       dirty/<inode>     of a file a sync of which failed: what was written since, as pairs of offset and length
- *   POWER_STRIKE  "<n> <pattern>": SIGKILL to the process right before the n-th call that matches (fnmatch), such as
- *                 "1 rename *.part -> *.snap"; the call goes to POWER_SHADOW/struck. Paths begin after POWER_ROOT
- *   POWER_SHADOW/fail  as soon as this file is there: "<n> <how> <pattern>", what the n-th write or sync that matches
- *                 meets. It is gone then, and the call stands in POWER_SHADOW/struck. How:
- *       EIO       the call fails; nothing is written
- *       unsynced  the call fails with EIO, all was written, and nothing of it, or of what was not synced before, is durable
- *       short     half is written, and the call says so
- *       torn      the same, and the next write to a file that matches fails with EIO
+ *       dirs/<inode>      the durable entries of a directory, as symbolic links into content/ and dirs/
+ *       pins/<inode>      a hard link to the live file, so that its inode number is not reused
+ *       dirty/<inode>     the (offset, length) pairs written to a file since one of its syncs failed
+ *   POWER_STRIKE  "<n> <pattern>": SIGKILL the process just before the n-th call that matches (fnmatch), for example
+ *                 "1 rename *.part -> *.snap". The call is recorded in POWER_SHADOW/struck. Paths omit POWER_ROOT
+ *   POWER_SHADOW/fail  "<n> <how> <pattern>": once this file exists, the n-th matching write or sync fails. The file is
+ *                 then deleted and the call is recorded in POWER_SHADOW/struck. <how> is one of:
+ *       EIO       the call fails and writes nothing
+ *       unsynced  the call writes everything but fails with EIO; neither it nor earlier unsynced data becomes durable
+ *       short     the call writes half of the data and returns that count
+ *       torn      as short, and the next matching write fails with EIO
  *
- * After a sync that failed the file shows what the disk does not have, and the next sync succeeds without writing it, as on
- * Linux: the pages count as clean. Durable from now on is what is written again and synced, in this process and in later ones.
+ * As on Linux, a failed sync marks the file's pages clean: reads return data that is not on disk, and the next sync
+ * succeeds without writing it. Only data that is written again and synced, by this or a later process, becomes durable.
  *
- * The model is the harshest that POSIX allows: durable are the content and the size of a file when fdatasync or fsync
- * returned, the bytes of one write with RWF_DSYNC when it returned (not what was written before it), the names in a
- * directory when its fsync returned. All of it is read from the live files at that moment, and all of it stands on disk: a
- * forked child goes on with it, and a program that was killed leaves it behind. What a strike hits between two steps of a sync
- * is a part of what was not durable yet; directories change as a whole.
+ * The model is the harshest that POSIX allows. A file's content and size are durable once fdatasync or fsync returns.
+ * An RWF_DSYNC write makes only its own bytes durable. A directory's entries are durable once its fsync returns. The
+ * data is copied from the live files at that moment. The shadow copy is on disk, so forked children share it and it
+ * outlives a killed process. A kill in the middle of a sync leaves part of the new data durable; directories are
+ * updated atomically.
  *
- * Wrapped are the calls that CPython makes for the functions of `os` without dir_fd. A change made by another call is
- * seen at the next sync all the same; only a strike cannot hit it.
+ * The shim wraps the calls that CPython makes for `os` functions without dir_fd. Changes made through other calls are
+ * still picked up at the next sync, but POWER_STRIKE cannot target them.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -48,7 +48,7 @@
 #define PATH_BYTES 4096
 #define TEXT_BYTES (2 * PATH_BYTES + 32)
 #define COPY_BYTES (1 << 18)
-#define EXIT_CODE 99 /* the shim itself failed: nothing that is seen afterwards is worth anything */
+#define EXIT_CODE 99 /* the shim itself failed: the test's results are meaningless */
 
 static char root[PATH_BYTES], parent[PATH_BYTES], shadow[PATH_BYTES / 2], pattern[PATH_BYTES];
 static const char *root_name;
@@ -58,7 +58,7 @@ static struct {
     pthread_mutex_t lock; /* robust: a forked child may be killed while it holds it */
     long matched;
     pid_t owner;
-} *shared; /* with forked children */
+} *shared; /* shared with forked children */
 
 static void fail(const char *what, const char *path) {
     fprintf(stderr, "power shim: %s %s: %s\n", what, path, strerror(errno));
@@ -114,7 +114,7 @@ static int below(const char *path) {
     return length && !strncmp(path, root, length) && (path[length] == '/' || !path[length]);
 }
 
-/* Into `path` what `fd` was opened by; whether it is below the root. */
+/* Store the path of `fd` in `path`, and return whether it is below the root. */
 static int below_fd(int fd, char path[PATH_BYTES]) {
     char link[64];
     int error = errno;
@@ -152,7 +152,7 @@ static void leave(const char *name, const char *text) {
     close(fd);
 }
 
-/* What this write or sync meets, as POWER_SHADOW/fail has it. */
+/* Return the failure that POWER_SHADOW/fail requests for this write or sync. */
 static enum failure meets(const char *call, const char *path) {
     char order[PATH_BYTES], text[TEXT_BYTES], note[2 * PATH_BYTES], how[16], *rest;
     enum failure found = NONE;
@@ -182,7 +182,7 @@ static enum failure meets(const char *call, const char *path) {
     return found;
 }
 
-/* The file of the writes to `st` since a sync of it failed; -1 when none has, unless it has `now`. */
+/* Open the list of writes to `st` since its last failed sync, or return -1 if none failed. `now` starts a new list. */
 static int dirty(const struct stat *st, int now) {
     char path[PATH_BYTES];
     int error = errno;
@@ -193,7 +193,7 @@ static int dirty(const struct stat *st, int now) {
     return fd;
 }
 
-/* A sync of `fd` failed: its pages are clean now, whatever the disk has. */
+/* Fail a sync of `fd` with EIO, and treat its pages as clean although they are not on disk. */
 static int sync_failed(int fd) {
     struct stat st;
     if (fstat(fd, &st)) fail("stat", "a file that fails");
@@ -213,8 +213,8 @@ static void note_write(int fd, off_t from, ssize_t length) {
 }
 
 /* ---------------------------------------------------------- durable files */
-/* Opens the durable content of the live file `st`; -1 when there is none and the file has no name any more: then it never
- * was durable, and never will be. `live` is a path or, with `at`, a name. */
+/* Open the durable copy of the live file `st`. Return -1 if there is no copy and the file was unlinked, because it can
+ * then never become durable. `live` is a path, or a name relative to `at`. */
 static int content(const struct stat *st, int at, const char *live, int flags) {
     char path[PATH_BYTES], pin[PATH_BYTES];
     snprintf(path, sizeof path, "%s/content/%lu", shadow, (unsigned long)st->st_ino);
@@ -237,13 +237,13 @@ static void copy(int in, int out, off_t from, off_t to) {
         size_t length = to - from < COPY_BYTES ? (size_t)(to - from) : COPY_BYTES;
         ssize_t got = pread(in, buffer, length, from);
         if (got < 0 || pwrite(out, buffer, (size_t)got, from) != got) fail("copy", "a file");
-        if (!got) break; /* another thread has cut it */
+        if (!got) break; /* another thread truncated the file */
         from += got;
     }
     free(buffer);
 }
 
-/* Bytes `from` to `to` (-1: all that is dirty, and the size) of the live file are durable. */
+/* Make bytes `from` to `to` of the live file durable. With `to` = -1, all dirty bytes and the size. */
 static void keep(int fd, off_t from, off_t to) {
     char live[64];
     struct stat st;
@@ -280,7 +280,7 @@ static void empty(const char *directory) {
     closedir(names);
 }
 
-/* A durable name for one that is live. */
+/* Add the live directory entry `name` to the durable directory `next`. */
 static void keep_name(int live, const char *name, int next) {
     struct stat st;
     char to[PATH_BYTES], path[PATH_BYTES];
@@ -299,7 +299,7 @@ static void keep_name(int live, const char *name, int next) {
     if (symlinkat(to, next, name)) fail("link", name);
 }
 
-/* The names in the live directory are durable; of the root's parent, only the root's. */
+/* Make the entries of a live directory durable. In the root's parent, only the root's entry is tracked. */
 static void keep_names(int fd, const char *directory) {
     char path[PATH_BYTES], next[PATH_BYTES];
     struct stat st;
@@ -324,7 +324,7 @@ static void keep_names(int fd, const char *directory) {
     unlock();
 }
 
-/* --------------------------------------------------------- what is wrapped */
+/* ----------------------------------------------------------- wrapped calls */
 int open64(const char *path, int flags, ...) {
     va_list rest;
     va_start(rest, flags);
@@ -352,7 +352,7 @@ ssize_t pwrite64(int fd, const void *data, size_t length, off64_t offset) {
     return failure == UNSYNCED ? sync_failed(fd) : written;
 }
 
-/* The first half of what is to be written, at least a byte. */
+/* Write only the first half of the buffers, at least one byte. */
 static ssize_t write_half(int fd, const struct iovec *buffers, int count, off64_t offset, int flags) {
     struct iovec *half = malloc((size_t)count * sizeof *half);
     size_t total = 0;
@@ -444,7 +444,7 @@ int mkdir(const char *path, mode_t mode) {
     lock();
     int result = REAL(mkdir)(path, mode);
     struct stat st;
-    if (!result && !stat(path, &st)) { /* its number may have been that of a directory that was removed */
+    if (!result && !stat(path, &st)) { /* the inode number may be reused from a removed directory */
         char stale[PATH_BYTES];
         snprintf(stale, sizeof stale, "%s/dirs/%lu", shadow, (unsigned long)st.st_ino);
         empty(stale);
