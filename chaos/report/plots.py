@@ -245,7 +245,7 @@ def rates(axis: Axis, series: Series) -> Element:
         _rate(axis, series, "failed", "fail", [one.refused for one in series.slices]),
         _rate(axis, series, "indeterminate", "info", [one.unknown for one in series.slices]),
     ]
-    told = "Operations a second by outcome; the table below has the numbers"
+    told = "Operations per second by outcome; the table below has the numbers"
     return element("figure", panels, axis.scale(), role="group", aria_label=told)
 
 

@@ -1,8 +1,8 @@
-"""One connection through a proxy: two sockets, and two ways between them with the toxics that are on each.
+"""A proxied connection: two sockets and the two streams between them, each with its own chain of toxics.
 
-A way without toxics is a single call: what one socket hears, the other one is given to write. A socket that takes no
-more stops the reading of the other, so that a slow reader slows its sender as if there were no proxy. Each direction
-ends by itself, and the connection when both have.
+A stream without toxics writes the data of one socket directly to the other. When a socket's write buffer is full,
+reading from the other socket is paused, so a slow reader slows its sender as if there were no proxy. Each direction can
+be closed independently, and the connection closes when both are.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ from chaos.toxiproxy.stages import Data, Outlet, Pipe, Stage
 from chaos.toxiproxy.toxics import Direction, Toxic
 
 RESET: Final = struct.pack("ii", 1, 0)
-"""SO_LINGER: a closed connection is reset."""
+"""The SO_LINGER value that makes closing a socket send a TCP reset."""
 
 
 class End(asyncio.Protocol):
-    """One of the two sockets: an outlet for what the other one hears."""
+    """One of the two sockets of a connection. It is the sink for the data that the other socket receives."""
 
     def __init__(self, changed: Callable[[], None]) -> None:
-        """``changed`` is called when it is full, has room again, or ended."""
+        """Create the endpoint. ``changed`` is called when its write buffer fills or drains, and when it is closed."""
         self.full = True
         self.finished = False
-        """Nothing can be written any more, or will be."""
+        """Whether the write side is closed, so that nothing more is written."""
         self.closed = False
         self.onward: Outlet
-        """Where goes what it hears."""
+        """The sink for the data that this socket receives."""
         self.transport: asyncio.Transport | None = None
         self._changed = changed
         self._room = asyncio.Event()
         self._early: list[Data] = []
         self.put: Callable[[Data], object] = self._early.append
 
-    # ------------------------------------------------------------ the loop's calls
+    # ------------------------------------------------------------ asyncio callbacks
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         for data in self._early:
@@ -56,7 +56,7 @@ class End(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self.onward.end()
-        return True  # it may still be written to
+        return True  # keep the write side open
 
     def connection_lost(self, _exc: Exception | None) -> None:
         self.closed = self.finished = True
@@ -74,12 +74,12 @@ class End(asyncio.Protocol):
         self._room.set()
         self._changed()
 
-    # ------------------------------------------------------------ the other side's
+    # ------------------------------------------------------------ called by the streams
     async def room(self) -> None:
         await self._room.wait()
 
     def end(self) -> None:
-        """What the other side had to say is written."""
+        """Close the write side after the data that was already written."""
         if not self.finished:
             self.finished = True
             self.put = _drop
@@ -88,18 +88,18 @@ class End(asyncio.Protocol):
             self._changed()
 
     def read(self, wanted: bool) -> None:
-        """Listen to the socket, or let its sender wait."""
+        """Resume or pause reading from the socket."""
         if self.transport is not None and not self.transport.is_closing() and self.transport.is_reading() != wanted:
             (self.transport.resume_reading if wanted else self.transport.pause_reading)()
 
 
 class Way:
-    """What ``source`` says, through the toxics, to ``sink``."""
+    """One direction of a connection: data flows from ``source`` through the toxics to ``sink``."""
 
     def __init__(self, source: End, sink: End, seed: str, broken: Callable[[], None]) -> None:
-        """``broken`` is called when a toxic breaks the connection."""
+        """Connect ``source`` to ``sink``. ``broken`` is called when a toxic resets the connection."""
         self.closes = False
-        """When what is on the way has arrived, the connection ends, and not this direction alone."""
+        """Whether the whole connection, and not only this direction, closes once the buffered data is delivered."""
         self._source = source
         self._sink = sink
         self._seed = seed
@@ -109,11 +109,11 @@ class Way:
         source.onward = sink
 
     def set_toxics(self, toxics: Sequence[Toxic], changed: str = "") -> None:
-        """From now on these are in the way, in this order. What is there already goes on and loses nothing."""
+        """Replace the chain of toxics. Toxics that remain keep their state, and no buffered data is lost."""
         self.stop()
         before, self._stages = self._stages, {}
         for toxic in toxics:
-            rng = Random(f"{self._seed} {toxic.name}")  # noqa: S311 -- must be reproducible, protects no secret
+            rng = Random(f"{self._seed} {toxic.name}")  # noqa: S311 -- must be reproducible; not used for security
             if rng.random() < toxic.toxicity:
                 does = toxic.attributes
                 stage = before.get(toxic.name) or Stage(Pipe(does.holds_bytes, self.regulate), swallows=does.swallows)
@@ -133,13 +133,15 @@ class Way:
         self.regulate()
 
     def _empty(self, before: dict[str, Stage]) -> None:
-        """What the toxics held that are gone goes to the next of those that stayed, or to the first new one."""
+        """Move the data buffered in removed toxics to the next remaining toxic, or else to the first new toxic or the
+        sink.
+        """
         new = (stage.pipe for name, stage in self._stages.items() if name not in before)
         following: Outlet = next(new, self._sink)
         for name, stage in reversed(before.items()):
             if name in self._stages:
                 following = stage.pipe
-            elif stage.swallows:  # a stream with a hole must not go on
+            elif stage.swallows:  # a stream with missing data must not continue
                 self.closes = True
                 following.end()
             else:
@@ -154,21 +156,24 @@ class Way:
         stage.onward.end()
 
     def stop(self) -> None:
-        """Leave what is on the way where it is."""
+        """Cancel the toxics' tasks. Buffered data stays in their pipes."""
         for task in self._tasks:
             task.cancel()
         self._tasks = []
 
     def regulate(self) -> None:
-        """Read no more than goes on."""
+        """Pause reading from the source while the next sink is full, and resume it otherwise."""
         self._source.read(not self._source.onward.full)
 
 
 class Connection:
-    """A client's connection, and the one to the server behind the proxy that was made for it."""
+    """A client's connection to the proxy, paired with the proxy's connection to the upstream server."""
 
     def __init__(self, seed: str, toxics: Sequence[Toxic], gone: Callable[[Connection], None]) -> None:
-        """``seed`` decides which toxics it has, and what they do by chance; ``gone`` is called when both sockets are closed."""
+        """Create the connection. ``seed`` determines which toxics apply and their random behaviour.
+
+        ``on_closed`` is called when both sockets are closed.
+        """
         self._gone = gone
         self.client, self.server = End(self._settle), End(self._settle)
         self._ways: dict[Direction, Way] = {
@@ -179,11 +184,13 @@ class Connection:
             self.set_toxics(direction, toxics)
 
     def set_toxics(self, direction: Direction, toxics: Sequence[Toxic], changed: str = "") -> None:
-        """The proxy's toxics are these now; ``changed``: the one that begins anew."""
+        """Update the toxics of one direction. ``changed`` names the toxic whose timer and random generator
+        are reset.
+        """
         self._ways[direction].set_toxics([one for one in toxics if one.stream == direction], changed)
 
     def _settle(self) -> None:
-        """An end is full, has room again, or is finished."""
+        """Close the connection or adjust flow control after the state of an endpoint has changed."""
         upstream, downstream = self._ways["upstream"], self._ways["downstream"]
         if self.client.closed and self.server.closed:
             upstream.stop()
@@ -200,7 +207,7 @@ class Connection:
             downstream.regulate()
 
     def close(self) -> None:
-        """Close both sockets after what is written already."""
+        """Close both sockets after flushing their write buffers."""
         for end in (self.client, self.server):
             if end.transport is not None:
                 end.transport.close()
@@ -212,13 +219,13 @@ class Connection:
                 end.transport.abort()
 
     def reset(self) -> None:
-        """Break the connection: both sides see "connection reset by peer"."""
+        """Reset the connection, so that both sides see "connection reset by peer"."""
         for end in (self.client, self.server):
             if end.transport is not None and not end.transport.is_closing():
-                with contextlib.suppress(OSError):  # it is broken already
+                with contextlib.suppress(OSError):  # the socket is already disconnected
                     end.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
                 end.transport.abort()
 
 
 def _drop(_data: Data) -> None:
-    """Nobody is there to hear it."""
+    """Discard data for a socket whose write side is closed."""

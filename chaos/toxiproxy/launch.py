@@ -1,4 +1,4 @@
-"""Starts a toxiproxy: Shopify's where it is installed, else ours."""
+"""Starts a toxiproxy server: Shopify's if it is installed, otherwise ``raftkv toxiproxy``."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ POLL_S: Final = 0.02
 
 
 def start_server(directory: Path) -> tuple[subprocess.Popen[bytes], str]:
-    """The process, which answers now, and its URL. What it says goes to ``toxiproxy.log`` in ``directory``.
+    """Start a server, wait until it responds, and return its process and URL. Raise ConfigError if it does not start.
 
-    It gets a process group of its own: a Ctrl-C on the terminal reaches only the one who started it. Raises ConfigError.
+    Its output goes to ``toxiproxy.log`` in ``directory``. It runs in its own process group, so that Ctrl-C on the
+    terminal reaches only the caller.
     """
     (port,) = free_ports(1)
     shopify = shutil.which("toxiproxy-server")
@@ -38,8 +39,8 @@ def start_server(directory: Path) -> tuple[subprocess.Popen[bytes], str]:
         if process.poll() is not None or time.monotonic() > deadline:
             process.kill()
             process.wait()
-            said = path.read_text(encoding="utf-8", errors="replace").strip() or "it said nothing"
-            msg = f"{words[0]} did not begin to answer on {LOOPBACK}:{port}: {said}"
+            said = path.read_text(encoding="utf-8", errors="replace").strip() or "no output"
+            msg = f"{words[0]} did not start listening on {LOOPBACK}:{port}: {said}"
             raise ConfigError(msg)
         time.sleep(POLL_S)
     return process, f"http://{LOOPBACK}:{port}"

@@ -1,8 +1,8 @@
-"""A cluster whose every link goes through a proxy of its own, and what can happen to a link.
+"""Routes every link of a cluster through its own proxy, and injects faults into individual links.
 
-A node of raftkv sends on the connections that it opened and receives on those that it accepted. So the proxy on the way
-from n1 to n2 carries all that n1 says to n2, and of what n2 says only the handshake: a fault of one direction is a fault
-of one proxy. Nodes take these ways when they are started with :meth:`Mesh.routes` as their ``peer_routes``.
+A raftkv node sends on the connections that it opened and receives on those that it accepted. So the proxy from n1 to n2
+carries all of n1's messages to n2, and only the handshake in the other direction: a one-way fault affects exactly one
+proxy. Nodes use the proxies when they are started with :meth:`Mesh.routes` as their ``peer_routes``.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from raftkv.config_values import is_wildcard, join_address, split_address
 from raftkv.errors import ConfigError
 
 CLIENTS: Final = "clients"
-"""All clients, as the source of a link."""
+"""The name that stands for all clients as the source of a link."""
 PORT: Final = 8474
 _LINK: Final = re.compile(r"[\w-]+-to-[\w-]+")
 
 
 class Mesh:
-    """Proxies of a running toxiproxy. What is done to a link adds to what was done before, until :meth:`heal`."""
+    """The proxies of a cluster's links in a running toxiproxy. Faults accumulate until :meth:`heal` is called."""
 
     def __init__(
         self,
@@ -39,10 +39,10 @@ class Mesh:
         listen: str = "127.0.0.1",
         ports: Iterable[int] | None = None,
     ) -> None:
-        """``peers`` and ``clients`` are where the nodes listen, as the toxiproxy reaches them: id to host:port.
+        """Create a proxy for each link. Raise ConfigError if that fails.
 
-        ``listen`` is a host of the toxiproxy's machine, ``ports`` has one for each link (default: free ones of this machine).
-        Raises ConfigError when the proxies cannot be made.
+        ``peers`` and ``clients`` map node ids to the host:port at which the toxiproxy reaches each node. ``listen`` is
+        an address of the toxiproxy's machine. ``ports`` has one port per link, by default free ports of this machine.
         """
         where = urlsplit(url)
         self._url = url
@@ -62,11 +62,14 @@ class Mesh:
             self.close()
             raise
         self.clients = {target: self._addresses[f"{CLIENTS}-to-{target}"] for target in clients}
-        """Where clients connect: id to host:port."""
+        """The proxy address, as host:port, at which clients reach each node."""
 
     @classmethod
     def found(cls, url: str) -> Mesh:
-        """The proxies that are there, named as those of a mesh. They stay when it is closed. Raises ConfigError for none."""
+        """Attach to existing proxies that are named like ``n1-to-n2``. Raise ConfigError if there are none.
+
+        :meth:`close` does not delete these proxies.
+        """
         mesh = cls(url, {}, {})
         try:
             shown = mesh._server().proxies()
@@ -91,7 +94,7 @@ class Mesh:
             return self._server().create(upstream, name, listen)
         except ProxyExists:
             msg = f"the toxiproxy at {self._url} has a proxy {name} already: delete it, unless another run uses it"
-        except KeyError:  # the client reads any answer as a proxy
+        except KeyError:  # the client library parses an error response as a proxy
             msg = (
                 f"the toxiproxy at {self._url} cannot listen on {listen}: the port is taken, or the host is not its own"
             )
@@ -100,38 +103,42 @@ class Mesh:
         raise ConfigError(msg)
 
     def _server(self) -> Toxiproxy:
-        """The client has one server for the whole process: it is told each time which one is meant."""
+        """Return a client for this mesh's server. The library has one global server address, so it is set on every
+        call.
+        """
         server = Toxiproxy()
         server.update_api_consumer(*self._api)
         return server
 
     def routes(self, node: str) -> str:
-        """The value of ``peer_routes`` for this node."""
+        """Return the value of ``peer_routes`` for a node."""
         return ",".join(f"{peer}={self._addresses[f'{node}-to-{peer}']}" for peer in self._peers if peer != node)
 
     # ------------------------------------------------------------------ faults
     def cut(self, source: str, target: str) -> None:
-        """What ``source`` says does not arrive, and nobody is told: connections stay open."""
+        """Silently drop the traffic from ``source`` to ``target``. The connections stay open."""
         self._poison(source, target, "timeout", timeout=0)
 
     def reset(self, source: str, target: str) -> None:
-        """The connections break, and none can be made."""
+        """Close the link's connections and refuse new ones."""
         self._proxy(source, target).disable()
 
     def slow(self, source: str, target: str, latency_ms: int, jitter_ms: int = 0) -> None:
-        """What ``source`` says arrives later."""
+        """Delay the traffic from ``source`` to ``target``."""
         self._poison(source, target, "latency", latency=latency_ms, jitter=jitter_ms)
 
     def throttle(self, source: str, target: str, kb_s: int) -> None:
-        """``source`` can say so many thousand bytes a second on each connection."""
+        """Limit each connection from ``source`` to ``target`` to ``kb_s`` thousand bytes per second."""
         self._poison(source, target, "bandwidth", rate=kb_s)
 
     def flaky(self, source: str, target: str, bytes_: int) -> None:
-        """Each connection ends after so many bytes: what users of TCP see of a network that loses much."""
+        """Close each connection after ``bytes_`` bytes. This is how heavy packet loss appears to a TCP application."""
         self._poison(source, target, "limit_data", bytes=bytes_)
 
     def heal(self) -> None:
-        """End all faults. Connections that were cut end, too: what was swallowed is missing from them."""
+        """Remove all faults. Connections that were cut are closed, because the dropped data is missing from their
+        streams.
+        """
         closed = []
         for name, shown in self._shown().items():
             for toxic in shown["toxics"]:
@@ -144,12 +151,12 @@ class Mesh:
             raise ConfigError(msg)
 
     def close(self) -> None:
-        """Delete the proxies, if this mesh has made them."""
+        """Delete the proxies, if this mesh created them."""
         if not self._own:
             return
         self._server()
         for proxy in self._proxies.values():
-            with contextlib.suppress(NotFound, OSError):  # somebody deleted it, or ended the server
+            with contextlib.suppress(NotFound, OSError):  # the proxy was already deleted, or the server has exited
                 proxy.destroy()
         self._proxies.clear()
 
@@ -162,15 +169,15 @@ class Mesh:
         return self._proxies[name]
 
     def _poison(self, source: str, target: str, kind: str, **attributes: int) -> None:
-        """Put a toxic on what ``source`` says, or change the one that is there."""
+        """Add a toxic to the traffic from ``source`` to ``target``, or update the existing toxic of that type."""
         proxy = self._proxy(source, target)
         if proxy.get_toxic(kind) is None:
             proxy.add_toxic(name=kind, type=kind, stream="upstream", attributes=attributes)
-        else:  # the client has no method for it
+        else:  # the client library has no method for updates
             APIConsumer.post(f"/proxies/{proxy.name}/toxics/{kind}", json={"attributes": attributes})
 
     def _shown(self) -> dict[str, dict[str, Any]]:
-        """Our proxies as they are now."""
+        """Fetch the current state of this mesh's proxies."""
         self._server()
         shown: dict[str, dict[str, Any]] = APIConsumer.get("/proxies").json()
         return {name: one for name, one in shown.items() if name in self._proxies}

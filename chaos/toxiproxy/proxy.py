@@ -1,4 +1,4 @@
-"""A proxy: where it listens, whom it dials for each client, and the toxics that its connections have."""
+"""A TCP proxy: it accepts clients, connects each to the upstream server, and applies toxics to their connections."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from raftkv.config_values import join_address, split_address
 
 BACKLOG: Final = 1024
 ACCEPT_AGAIN_S: Final = 1.0
-"""After a connection could not be accepted, as when the process has no file descriptors left."""
+"""The delay after a failed accept, for example when the process has run out of file descriptors."""
 
 log: Final = logging.getLogger("raftkv.toxiproxy")
 
 
 class Proxy:
-    """Not started yet. Raises ValueError for an address that is none."""
+    """A proxy, which listens once :meth:`start` is called. The constructor raises ValueError for an invalid address."""
 
     def __init__(self, name: str, listen: str, upstream: str, seed: int) -> None:
         self.name = name
         self.asked = listen
-        """Where it was told to listen."""
+        """The listen address as it was configured."""
         self.listen = listen
-        """Where it does: the port 0 has become a real one."""
+        """The actual listen address, with port 0 resolved to a real port."""
         self.upstream = upstream
         self.toxics: dict[str, Toxic] = {}
         split_listen(listen)
@@ -40,19 +40,19 @@ class Proxy:
 
     @property
     def enabled(self) -> bool:
-        """Whether it listens."""
+        """Whether the proxy is listening."""
         return self._listener is not None
 
     def shown(self) -> dict[str, Any]:
-        """As the API shows it."""
+        """Return the proxy's representation in the API."""
         return {
             "name": self.name, "listen": self.listen, "upstream": self.upstream, "enabled": self.enabled,
             "toxics": list(self.toxics.values()),
         }  # fmt: skip
 
-    # ------------------------------------------------------------------ life
+    # ------------------------------------------------------------------ lifecycle
     async def start(self) -> None:
-        """Listen, unless it does. Raises OSError when it cannot."""
+        """Start listening, unless the proxy already is. Raise OSError if the address cannot be bound."""
         if self._listener is None:
             listener = await _listen(self.listen)
             host, port = listener.getsockname()[:2]
@@ -60,7 +60,7 @@ class Proxy:
             self._listener = listener, asyncio.create_task(self._accept(listener))
 
     def stop(self) -> None:
-        """Take no connections any more, and end those that there are."""
+        """Stop listening and abort all connections."""
         if self._listener is not None:
             listener, task = self._listener
             self._listener = None
@@ -86,7 +86,7 @@ class Proxy:
             task.add_done_callback(self._dialling.discard)
 
     async def _connect(self, client: socket.socket, number: int) -> None:
-        """Dial the upstream for a client, and let them talk."""
+        """Connect to the upstream server for an accepted client and start relaying data."""
         loop = asyncio.get_running_loop()
         connection = Connection(f"{self._seed} {number}", list(self.toxics.values()), self._connections.discard)
         self._connections.add(connection)
@@ -95,7 +95,7 @@ class Proxy:
             await loop.connect_accepted_socket(lambda: connection.client, client)
             self._trouble = ""
         except OSError as error:
-            if self._trouble != str(error):  # a client that tries again is no news
+            if self._trouble != str(error):  # log a repeated error only once
                 self._trouble = str(error)
                 log.warning("%s cannot connect to %s: %s", self.name, self.upstream, error)
         finally:
@@ -106,12 +106,12 @@ class Proxy:
 
     # ------------------------------------------------------------------ toxics
     def put_toxic(self, toxic: Toxic) -> None:
-        """Add a toxic behind the others, or begin anew with the one of its name."""
+        """Append a toxic to the chain, or replace and restart the toxic of the same name."""
         self.toxics[toxic.name] = toxic
         self._tell(toxic)
 
     def remove_toxic(self, name: str) -> None:
-        """Let the connections go on without it."""
+        """Remove a toxic from the proxy and from its open connections."""
         self._tell(self.toxics.pop(name))
 
     def _tell(self, changed: Toxic) -> None:
@@ -121,7 +121,9 @@ class Proxy:
 
 
 def split_listen(address: str) -> tuple[str, int]:
-    """As ``split_address``; but no host means every interface, and the port 0 one that is free."""
+    """Parse a listen address like ``split_address``, except that an empty host means all interfaces and port 0 is
+    allowed.
+    """
     if address.startswith(":"):
         address = f"[::]{address}"
     if address.endswith(":0"):
@@ -130,7 +132,7 @@ def split_listen(address: str) -> tuple[str, int]:
 
 
 async def _listen(address: str) -> socket.socket:
-    """One socket: a name that has several addresses is its first, IPv4 before IPv6."""
+    """Create one listening socket. A host name with several addresses resolves to the first, preferring IPv4."""
     host, port = split_listen(address)
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     family, *_, where = min(found, key=lambda one: one[0] != socket.AF_INET)

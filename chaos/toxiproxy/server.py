@@ -1,4 +1,4 @@
-"""The process of ``raftkv toxiproxy``: the API's port, the proxies of a file, and a clean end."""
+"""The ``raftkv toxiproxy`` process: creates the proxies of a config file, serves the API and shuts down cleanly."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftkv.saved_text import read_text
 
 
 def run(host: str, port: int, config: Path | None, seed: int) -> None:
-    """Serve until SIGTERM or Ctrl-C. Raises ConfigError when it cannot begin."""
+    """Serve until SIGTERM or Ctrl-C. Raise ConfigError if the server cannot start."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     bodies = [] if config is None else _read(config)
     try:
@@ -34,7 +34,7 @@ def _read(config: Path) -> list[ProxyBody]:
         msg = f"cannot read {config}: {error.strerror or error}"
         raise ConfigError(msg) from None
     except ValueError as error:
-        msg = f'{config} is no JSON list of proxies, as [{{"name": "db", "listen": "127.0.0.1:7000", "upstream": "127.0.0.1:7379"}}]: {error}'
+        msg = f'{config} is not a JSON list of proxies, such as [{{"name": "db", "listen": "127.0.0.1:7000", "upstream": "127.0.0.1:7379"}}]: {error}'
         raise ConfigError(msg) from None
 
 
@@ -49,7 +49,7 @@ async def _serve(host: str, port: int, bodies: list[ProxyBody], seed: int) -> No
     try:
         await web.TCPSite(runner, host, port).start()
     except OSError as error:
-        msg = f"cannot listen on {join_address(host, port)}: {error.strerror or error}; another --port or --host?"
+        msg = f"cannot listen on {join_address(host, port)}: {error.strerror or error}; try another --port or --host"
         raise ConfigError(msg) from None
     where = join_address(*runner.addresses[0][:2])
     print(f"toxiproxy listens on http://{where}, seed {seed}, {len(api.proxies)} proxies", flush=True)

@@ -1,8 +1,8 @@
-"""What one toxic of one direction of one connection works on: what came, where it goes on to, and what it remembers.
+"""The buffer and state of one toxic in one direction of a connection.
 
-A toxic is a task that may be cancelled at any moment and started again, because toxics come, change and go while
-connections run. So nothing is ever in a task's hands: bytes leave a :class:`Pipe` in the same step in which they enter
-the next one.
+A toxic runs as a task that may be cancelled and restarted at any time, because toxics are added, changed and removed
+while connections are open. So a task never holds data across an await: bytes leave a :class:`Pipe` in the same step in
+which they enter the next sink.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from typing import Final, Protocol, TypeAlias
 
 Data: TypeAlias = bytes | memoryview
 PIECE_BYTES: Final = 100
-"""What a piece takes beside its bytes: a pipe full of single bytes is full, too."""
+"""The overhead counted for each chunk, so that many tiny chunks also fill a pipe."""
 
 
 class Outlet(Protocol):
-    """Where bytes go on to: the next toxic's pipe, or the socket."""
+    """A destination for data: the next toxic's pipe, or a socket."""
 
     full: bool
-    """Takes more nevertheless; whoever can wait, waits."""
+    """Whether writers should wait. A full sink still accepts data."""
     put: Callable[[Data], object]
 
     async def room(self) -> None: ...
@@ -30,13 +30,13 @@ class Outlet(Protocol):
 
 
 class Pipe:
-    """Bytes that wait for a toxic, oldest first, each piece with the time at which it came."""
+    """A FIFO buffer of the chunks that wait for a toxic, each with its arrival time."""
 
     def __init__(self, limit_bytes: int, on_full: Callable[[], None]) -> None:
-        """``on_full`` is called when it becomes full, and when it is not any more."""
+        """Create an empty pipe. ``on_full`` is called whenever it becomes full or stops being full."""
         self.full = False
         self.ended_at: float | None = None
-        """When its last piece was there."""
+        """The time at which the end of the stream arrived, or None if it has not."""
         self._limit = limit_bytes
         self._on_full = on_full
         self._pieces: deque[tuple[float, Data]] = deque()
@@ -54,13 +54,13 @@ class Pipe:
         self._changed.set()
 
     def end(self) -> None:
-        """Nothing comes any more."""
+        """Mark the end of the stream."""
         if self.ended_at is None:
             self.ended_at = self._now()
             self._changed.set()
 
     async def oldest(self) -> tuple[float, int] | None:
-        """When the oldest piece came, and its length; None when all are gone and none will come."""
+        """Wait for a chunk and return the oldest chunk's arrival time and length, or None at the end of the stream."""
         while not self._pieces:
             if self.ended_at is not None:
                 return None
@@ -69,11 +69,11 @@ class Pipe:
         return came, len(data)
 
     def take(self, count: int | None = None) -> Data:
-        """The oldest piece, or its first ``count`` bytes."""
+        """Remove and return the oldest chunk, or only its first ``count`` bytes."""
         came, data = self._pieces.popleft()
         self._held -= len(data) + PIECE_BYTES
         if count is not None and count < len(data):
-            whole = memoryview(data)  # slices of it copy nothing
+            whole = memoryview(data)  # slicing a memoryview does not copy
             self._pieces.appendleft((came, whole[count:]))
             self._held += len(whole) - count + PIECE_BYTES
             data = whole[:count]
@@ -84,7 +84,7 @@ class Pipe:
         return data
 
     async def room(self) -> None:
-        """Wait until it is not full."""
+        """Wait until the pipe is not full."""
         while self.full:
             await self._change()
 
@@ -93,7 +93,7 @@ class Pipe:
         await self._changed.wait()
 
     def empty_into(self, outlet: Outlet) -> None:
-        """Let everything go on at once: no toxic is here any more."""
+        """Move all buffered data to ``sink`` at once. This is used when the pipe's toxic is removed."""
         while self._pieces:
             outlet.put(self.take())
         if self.ended_at is not None:
@@ -101,27 +101,27 @@ class Pipe:
 
 
 class Stage:
-    """A toxic's place in the way of one direction of one connection."""
+    """The state of one toxic in one direction of a connection."""
 
     def __init__(self, pipe: Pipe, *, swallows: bool) -> None:
         self.pipe = pipe
         self.swallows = swallows
         self.onward: Outlet
-        """Set whenever the way changes."""
+        """The next stage's pipe or the socket. It is set whenever the chain of toxics changes."""
         self.rng: Random
         self.since = 0.0
-        """When the toxic was put here, or last changed."""
+        """The time at which the toxic was added or last changed."""
         self.passed_bytes = 0
 
     async def pass_on(self, count: int | None = None) -> None:
-        """Send the oldest piece on, or its first ``count`` bytes, as soon as there is room."""
+        """Wait until the next sink is writable, then forward the oldest chunk or its first ``count`` bytes."""
         await self.onward.room()
         data = self.pipe.take(count)
         self.passed_bytes += len(data)
         self.onward.put(data)
 
     async def sleep_until(self, when: float) -> None:
-        """``when`` as the loop counts."""
+        """Sleep until ``when`` on the event loop's clock."""
         delay = when - asyncio.get_running_loop().time()
         if delay > 0:
             await asyncio.sleep(delay)

@@ -1,8 +1,8 @@
-"""The toxics: what each can be told, and what it does to the bytes that it is given.
+"""The toxic types: their attributes and their effect on a stream.
 
-Names, attributes and defaults are those of Shopify's toxiproxy. Behaviour follows it too where its documentation leaves
-that open: ``reset_peer`` strikes when something is said; ``timeout`` closes the connection when it is removed, because
-what it swallowed is missing from the stream.
+Names, attributes and defaults are those of Shopify's toxiproxy. Undocumented behaviour follows it too: ``reset_peer``
+triggers when data arrives, and ``timeout`` closes the connection when it is removed, because the data that it dropped
+is missing from the stream.
 """
 
 from __future__ import annotations
@@ -16,33 +16,35 @@ from chaos.toxiproxy.stages import Stage
 
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 Direction: TypeAlias = Literal["upstream", "downstream"]
-"""From the client to the server behind the proxy, and back."""
+"""``upstream`` is from the client to the server, ``downstream`` from the server to the client."""
 DIRECTIONS: Final[tuple[Direction, ...]] = ("upstream", "downstream")
 
 Outcome: TypeAlias = Literal["end", "close", "reset"]
-"""What follows what it let pass: the end of this direction, that of the connection, or at once a reset."""
+"""What happens when a toxic finishes: this direction is closed, the whole connection is closed, or it is
+reset at once.
+"""
 
 SLICE_S: Final = 0.02
-"""``bandwidth`` sends what its rate allows in this time at once."""
+"""``bandwidth`` forwards data in bursts of this many seconds' worth."""
 
 
 class Behaviour(msgspec.Struct, frozen=True):
-    """The attributes of a toxic."""
+    """The base class of toxic types. Its fields are the toxic's attributes."""
 
     holds_bytes: ClassVar[int] = 64 * 1024
-    """What it keeps of a connection before the sender has to wait."""
+    """The number of bytes buffered per connection before the sender has to wait."""
     swallows: ClassVar[bool] = False
-    """A connection that it was on cannot go on without it."""
+    """Whether the toxic drops data, so that a connection must be closed when the toxic is removed."""
 
     async def run(self, stage: Stage) -> Outcome:
-        """Until it lets nothing more pass. May be cancelled whenever it waits, and started again."""
+        """Process the stream until the toxic is finished. The task may be cancelled at any await and restarted."""
         raise NotImplementedError
 
 
 class Latency(Behaviour, frozen=True):
-    """Everything arrives so many milliseconds later, give or take the jitter, in the same order."""
+    """Delays all data by ``latency`` milliseconds, plus or minus ``jitter``, and preserves its order."""
 
-    holds_bytes = 16 * 1024 * 1024  # a long way holds what is on it: less would limit the bandwidth, too
+    holds_bytes = 16 * 1024 * 1024  # must hold all data in flight; a smaller buffer would also limit the bandwidth
 
     latency: Count = 0
     jitter: Count = 0
@@ -56,7 +58,7 @@ class Latency(Behaviour, frozen=True):
 
 
 class Bandwidth(Behaviour, frozen=True):
-    """At most ``rate`` thousand bytes a second; 0: no limit."""
+    """Limits the stream to ``rate`` thousand bytes per second. 0 means no limit."""
 
     rate: Count = 0
 
@@ -75,7 +77,7 @@ class Bandwidth(Behaviour, frozen=True):
 
 
 class SlowClose(Behaviour, frozen=True):
-    """The end of the connection arrives so many milliseconds later."""
+    """Delays the end of the stream by ``delay`` milliseconds."""
 
     delay: Count = 0
 
@@ -87,7 +89,7 @@ class SlowClose(Behaviour, frozen=True):
 
 
 class Timeout(Behaviour, frozen=True):
-    """Nothing arrives, and the connection is closed after so many milliseconds; 0: it stays open."""
+    """Drops all data and closes the connection after ``timeout`` milliseconds. With 0, the connection stays open."""
 
     swallows = True
 
@@ -104,7 +106,7 @@ class Timeout(Behaviour, frozen=True):
 
 
 class ResetPeer(Behaviour, frozen=True):
-    """The connection is reset so many milliseconds after something was said."""
+    """Resets the connection ``timeout`` milliseconds after data arrives."""
 
     timeout: Count = 0
 
@@ -115,7 +117,9 @@ class ResetPeer(Behaviour, frozen=True):
 
 
 class Slicer(Behaviour, frozen=True):
-    """Data comes in pieces of ``average_size`` bytes, give or take the variation, ``delay`` microseconds apart."""
+    """Splits data into chunks of ``average_size`` bytes, plus or minus ``size_variation``, ``delay`` microseconds
+    apart.
+    """
 
     average_size: Annotated[int, msgspec.Meta(ge=1)]
     size_variation: Count = 0
@@ -130,12 +134,12 @@ class Slicer(Behaviour, frozen=True):
         while await stage.pipe.oldest() is not None:
             size = self.average_size + stage.rng.randint(-self.size_variation, self.size_variation)
             await stage.pass_on(max(1, size))
-            await asyncio.sleep(self.delay / 1e6)  # also if it is 0: the loop joins what is written in one turn
+            await asyncio.sleep(self.delay / 1e6)  # also if 0: the event loop coalesces the writes of one iteration
         return "end"
 
 
 class LimitData(Behaviour, frozen=True):
-    """The connection is closed after so many bytes."""
+    """Closes the connection after ``bytes`` bytes."""
 
     bytes: Count = 0
 
@@ -160,14 +164,14 @@ TYPES: Final[dict[str, type[Behaviour]]] = {
 
 
 class Toxic(msgspec.Struct, frozen=True):
-    """A toxic of a proxy, as the API shows it."""
+    """A toxic of a proxy, as the API represents it."""
 
     attributes: Behaviour
     name: str
     type: str
     stream: Direction
     toxicity: float
-    """Probability that a connection has it."""
+    """The probability that the toxic applies to a connection."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.toxicity <= 1:
@@ -175,11 +179,11 @@ class Toxic(msgspec.Struct, frozen=True):
             raise ValueError(msg)
 
     def changed(self, attributes: dict[str, Any], toxicity: float) -> Toxic:
-        """With these attributes, and the others as they are. Raises ValueError for one that is not allowed."""
+        """Return a copy with these attributes and this toxicity. Raise ValueError for an invalid value."""
         given = msgspec.structs.asdict(self.attributes) | attributes
         return Toxic(behaviour(self.type, given), self.name, self.type, self.stream, toxicity)
 
 
 def behaviour(kind: str, attributes: dict[str, Any]) -> Behaviour:
-    """What one of :data:`TYPES` does when it is told this. Raises ValueError for an attribute that is not allowed."""
+    """Create a behaviour of one of :data:`TYPES` from its attributes. Raise ValueError for an invalid attribute."""
     return msgspec.convert(attributes, TYPES[kind])

@@ -1,4 +1,4 @@
-"""What clients do together: one class for each workload, and how the data of each kind is read at the end."""
+"""The registry of workloads, and the final read of each model."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ READS: Final[dict[Model, Reading]] = {
     "eventual-list": Reading(lambda key: ("LRANGE", key, "0", "-1"), texts, eventual=True),
     "eventual-hash": Reading(lambda key: ("HGETALL", key), fields, eventual=True),
 }
-"""By model."""
+"""The final read of each model."""
 
 __all__ = [
     "ACCOUNTS", "EVENTUAL_DATABASE", "FUNDS", "READS", "WORKLOADS", "Mixed", "Reading", "Session", "Workload",

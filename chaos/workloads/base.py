@@ -1,4 +1,4 @@
-"""What every workload is made of: a client at its work, and how each kind of data is read at the end."""
+"""The building blocks of workloads: a recording client session, the workload base class, and final reads."""
 
 from __future__ import annotations
 
@@ -11,42 +11,44 @@ from chaos.clients import Client, DoubtError, RefusedError, Words, text_of
 from chaos.history import Action, Call, Model, Recorder
 
 EVENTUAL_DATABASE: Final = 1
-"""Where the workloads for eventual databases work."""
+"""The database number that the eventual workloads use."""
 
 
 @dataclass(slots=True)
 class Session:
-    """One client at its work. All that it asks is recorded."""
+    """The context of one client. Every operation that runs through the session is recorded in the history."""
 
     number: int
     clients: int
-    """How many there are."""
+    """The total number of clients."""
     client: Client
     rng: Random
     recorder: Recorder
     findings: list[str]
     """Errors that no client should ever see."""
     count: Callable[[], None]
-    """To be called for each acknowledged write."""
+    """Called for each acknowledged write."""
     prefix: str = ""
-    """Of all keys, where others use the cluster, too."""
+    """The prefix of all keys, for clusters that are shared with other users."""
     expiring: float = 0.1
-    """Share of what is done to keys that expire, where one workload does several things."""
+    """The fraction of operations on keys with a TTL, in the mixed workload."""
 
     def do(self, model: Model, action: Action, key: str, argument: Any, run: Callable[[], Any]) -> Any:
-        """Run it, and record what came of it. The result; None if it was not acknowledged."""
+        """Record an invocation, call ``run`` and record the completion. Return the result, or None if it was not
+        acknowledged.
+        """
         call = self.recorder.invoke(self.number, model, action, key, argument)
         return self.end(call, action, key, run)
 
     def end(self, call: Call, action: Action, key: str, run: Callable[[], Any]) -> Any:
-        """:meth:`do` for what was noted as begun."""
+        """Call ``run`` and record the completion of an operation whose invocation is already recorded."""
         try:
             result = run()
         except RefusedError as error:
             call.fail(error)
         except DoubtError as error:
             call.info(error)
-        except Exception as error:  # noqa: BLE001 -- whatever it is, the report must show it and no thread be lost
+        except Exception as error:  # noqa: BLE001 -- any error must reach the report and must not kill the thread
             call.info(error)
             self.findings.append(f"client {self.number}, {action} {key}: {error!r}")
         else:
@@ -59,21 +61,21 @@ class Session:
     def ask(
         self, model: Model, action: Action, key: str, argument: Any, words: Words, shape: Callable[[Any], Any]
     ) -> Any:
-        """:meth:`do` for one command, whose reply is recorded in another ``shape``."""
+        """Send one command as a recorded operation. ``convert`` turns the reply into the recorded result."""
         return self.do(model, action, key, argument, lambda: shape(self.client.call(*words)))
 
 
 class Workload:
-    """What one client does again and again. What must be true of it stands in :mod:`chaos.judges`, by model."""
+    """Generates the operations of one client. :mod:`chaos.checkers.models` defines what must hold for each model."""
 
     name: ClassVar[str]
     about: ClassVar[str]
     eventual: ClassVar[bool] = False
-    """It is for databases that every node may write to."""
+    """Whether the workload runs on an eventual database."""
     plain_only: ClassVar[bool] = False
-    """It is about single attempts: raftkv's own client, which repeats them, takes no part."""
+    """Whether the workload tests single attempts, and so excludes raftkv's own client, which retries."""
     own_only: ClassVar[bool] = False
-    """It is about repeated attempts: only raftkv's own client takes part."""
+    """Whether the workload tests retries, and so uses only raftkv's own client."""
 
     def __init__(self, session: Session) -> None:
         self.session = session
@@ -83,29 +85,33 @@ class Workload:
 
     @classmethod
     def prepare(cls, session: Session) -> None:
-        """Runs before all clients. It is repeated if it fails, so it must be idempotent."""
+        """Set up the data before the clients start. This is retried on failure, so it must be idempotent."""
 
     def step(self) -> None:
-        """One thing, or a few that belong together."""
+        """Run one operation, or a few related operations."""
         raise NotImplementedError
 
     def fresh(self) -> str:
-        """A value that nobody else writes."""
+        """Return a value that is unique across all clients."""
         self.steps += 1
         return f"{self.session.number}.{self.steps}"
 
 
 class Reading(NamedTuple):
-    """How a kind of data is read when all is over."""
+    """The command that reads a key of a model at the end of a run, and the conversion of its reply."""
 
     words: Callable[[str], Words]
     shape: Callable[[Any], Any]
     eventual: bool = False
     transient: tuple[Any, ...] = ()
-    """Results that change without a write, as of a key about to expire. The final reads wait until they are gone."""
+    """Results that change without a write, such as a key that is about to expire. The final reads wait until they are
+    gone.
+    """
 
     def read(self, session: Session, model: Model, key: str) -> bool:
-        """Record it as a read. Returns False if it was refused or got no reply, so that a retry may help."""
+        """Read a key and record the operation. Return False if the read failed or was indeterminate, so that a retry
+        may help.
+        """
         failures = []
 
         def run() -> Any:
@@ -120,19 +126,19 @@ class Reading(NamedTuple):
 
 
 def texts(reply: Any) -> list[str | None]:
-    """An array of strings."""
+    """Decode an array reply to a list of strings."""
     return [text_of(one) for one in reply]
 
 
 def members(reply: Any) -> list[str | None]:
-    """The elements of a set, which have no order."""
+    """Decode a set reply to a sorted list of strings."""
     return sorted(texts(reply), key=str)
 
 
 def number(reply: Any) -> int:
-    """A counter, which may not be there yet."""
+    """Decode a counter. A missing key counts as 0."""
     return int(reply or 0)
 
 
 def done(_reply: Any) -> None:
-    """Of a write whose reply says nothing."""
+    """Discard the reply of a write that reveals no state."""

@@ -1,4 +1,4 @@
-"""Workloads for databases that every node may write to: nothing is refused, and in the end all nodes hold the same."""
+"""Workloads for eventual databases, where every node accepts writes and the replicas must converge."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from chaos.history import Action, Model
 from chaos.workloads.base import Session, Workload, done, texts
 
 ELEMENTS: Final = 150
-"""A client goes on to its next cart after so many."""
+"""The number of elements after which a client moves to its next set."""
 GENERATION_S: Final = 2.0
-"""Keys are retired as time passes, so that later writes cannot cover up what a fault did to them."""
+"""Keys are retired as time passes, so that later writes cannot hide the damage of a fault."""
 MOVE_SHARE: Final = 0.02
-"""Share of the steps before which a client moves to the next node, so that new and removed members get writes too."""
+"""The fraction of steps in which a client moves to the next node, so that new and removed members also get writes."""
 MISSING: Final = -2
 NO_TTL: Final = -1
 SHORT: Final = 0
@@ -35,10 +35,10 @@ def fields(reply: Any) -> dict[str | None, str | None]:
 
 
 class Tally(Workload):
-    """Counters."""
+    """Increments shared counters."""
 
     name = "tally"
-    about = "eventual counters: every acknowledged increment is in the sum that all nodes come to"
+    about = "eventual counters: all nodes converge to a sum that includes every acknowledged increment"
     eventual = True
     plain_only = True
 
@@ -48,10 +48,10 @@ class Tally(Workload):
 
 
 class Cart(Workload):
-    """Sets to which is added, and from which is taken."""
+    """Adds unique elements to shared sets and removes some of them."""
 
     name = "cart"
-    about = "eventual sets: what was added and never taken out is there, on all nodes"
+    about = "eventual sets: every element that was added and not removed is on all nodes"
     eventual = True
     plain_only = True
 
@@ -64,10 +64,10 @@ class Cart(Workload):
 
 
 class Latest(Workload):
-    """Strings, of which the latest wins."""
+    """Writes unique values to shared last-writer-wins strings."""
 
     name = "latest"
-    about = "eventual strings: all nodes come to the same value, and somebody wrote it"
+    about = "eventual strings: all nodes converge to one of the written values"
     eventual = True
     plain_only = True
 
@@ -77,7 +77,7 @@ class Latest(Workload):
 
 
 class _Contended(Workload):
-    """Clients on different nodes work on the same few keys, and move from node to node."""
+    """The base of workloads in which clients on different nodes contend for a few keys and move from node to node."""
 
     eventual = True
     plain_only = True
@@ -105,7 +105,7 @@ class _Contended(Workload):
 
 
 class EventualHash(_Contended):
-    """Shared fields, fields that are written once, and counters."""
+    """Modifies hashes with contended fields, write-once fields and counters."""
 
     name = model = "eventual-hash"
     about = "eventual hashes: no acknowledged field or increment is lost, and no replaced value comes back"
@@ -126,7 +126,7 @@ class EventualHash(_Contended):
 
 
 class EventualList(_Contended):
-    """Pushes and pops at both ends, and removals by value."""
+    """Pushes and pops at both ends of lists, and removes elements by value."""
 
     name = model = "eventual-list"
     about = "eventual lists: no acknowledged element is lost, comes back or changes its order"
@@ -159,7 +159,7 @@ class EventualList(_Contended):
 
 
 class EventualTtl(_Contended):
-    """Deadlines change while other nodes edit the value. Some keys expire during the run unless they are extended."""
+    """Changes TTLs while other nodes edit the value. Some keys expire during the run unless their TTL is extended."""
 
     name = model = "eventual-ttl"
     about = "eventual TTLs: edits keep a TTL, the longest concurrent one wins, and keys expire"

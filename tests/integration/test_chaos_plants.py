@@ -1,4 +1,4 @@
-"""The judges of chaos runs can fail: clusters with known bugs in them are found out."""
+"""The checkers of chaos runs detect bugs that are injected into a real cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from chaos.run.plants import PLANTS, plant
 
 
 @pytest.mark.parametrize("name", PLANTS)
-def test_the_product_still_has_what_is_replaced(name):
+def test_injected_bug_still_applies_to_the_product(name):
     try:
         plant(name)
     finally:
@@ -23,11 +23,11 @@ def test_the_product_still_has_what_is_replaced(name):
 
 
 @pytest.mark.parametrize("name", ["ignores-watch", "slices-transactions"])
-def test_a_bug_is_caught(name, tmp_path):
+def test_injected_bug_is_detected(name, tmp_path):
     assert catch(name, tmp_path).said
 
 
-def test_what_comes_back_after_it_was_removed_is_a_contradiction():
+def test_resurrected_set_element_is_a_violation():
     def said(removed):
         recorder = Recorder()
         for action, argument, result in (("add", "x", None), ("remove", "x", removed), ("read", None, ["x"])):
@@ -39,7 +39,7 @@ def test_what_comes_back_after_it_was_removed_is_a_contradiction():
 
 
 @pytest.mark.soak
-def test_every_bug_is_caught(tmp_path, capfd):
+def test_every_injected_bug_is_detected(tmp_path, capfd):
     words = [sys.executable, "-m", "raftkv", "chaos", "plants", "--runs", str(tmp_path)]
     done = subprocess.run(words, check=False)
     with capfd.disabled():
@@ -49,6 +49,6 @@ def test_every_bug_is_caught(tmp_path, capfd):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", PLANTS)
-def test_the_same_run_without_the_bug_finds_nothing(name, tmp_path):
+def test_scenario_without_the_injected_bug_is_valid(name, tmp_path):
     found = judged(PLANTS[name], 1, tmp_path)
     assert found["verdict"] == "ok", found["checks"]

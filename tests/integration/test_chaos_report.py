@@ -1,4 +1,4 @@
-"""The report of a real run with a lie in it, opened in a browser as a person would: on a desk, and on a telephone."""
+"""The report of a real run with a forged stale read renders correctly in a browser, at desktop and phone sizes."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ BOXES = """[...document.querySelectorAll('.plot > svg, .fault, .role, .deed')].m
 POINTS = "Math.max(...[...document.querySelectorAll('.tall .point')].map((one) => one.getBBox().width))"
 
 
-@pytest.fixture(scope="session")  # so that it is asked for before a cluster starts
+@pytest.fixture(scope="session")  # session scope, so that the test is skipped before a cluster starts
 def browser():
     found = next(filter(None, map(shutil.which, BROWSERS)), None)
     if found is None:
-        pytest.skip(f"NO BROWSER IS HERE, so nobody looked at the report of a chaos run: install one of {BROWSERS}")
+        pytest.skip(f"NO BROWSER IS INSTALLED, so the rendering of the chaos report was not tested: install one of {BROWSERS}")
     return found
 
 
 @pytest.fixture
 def report(shared_cluster, load_on, tmp_path):
-    """Of a load on three nodes; one read is changed into a value that is long overwritten."""
+    """The report of a load on three nodes, with one read changed to return a long-overwritten value."""
     load = load_on(shared_cluster, clients=8)
     load.stop()
     operations = load.read_all(shared_cluster.addresses[0])
@@ -63,7 +63,7 @@ def report(shared_cluster, load_on, tmp_path):
 
 
 class Tab:
-    """A page that is open; ``complaints`` are errors of scripts, and whatever the browser refused to do."""
+    """An open browser page. ``errors`` collects script errors and the actions that the browser blocked."""
 
     def __init__(self, socket):
         self._socket = socket
@@ -71,7 +71,7 @@ class Tab:
         self.complaints = []
 
     async def hear(self):
-        """The next thing that the browser says."""
+        """Receive the next message from the browser."""
         said = await self._socket.receive_json(timeout=DEADLINE_S)
         if said.get("method") in {"Runtime.exceptionThrown", "Log.entryAdded", "Runtime.consoleAPICalled"}:
             self.complaints.append(said["params"])
@@ -100,7 +100,7 @@ class Tab:
 
 @asynccontextmanager
 async def tab(browser, directory):
-    """Chromium's own protocol for tools, on a free port of loopback."""
+    """Start a headless browser and connect to it with the Chrome DevTools Protocol on a free loopback port."""
     process = await asyncio.create_subprocess_exec(
         browser, "--headless", "--no-sandbox", "--disable-gpu", "--remote-debugging-port=0", "--window-size=1200,900",
         f"--user-data-dir={directory}", "about:blank", stdout=subprocess.DEVNULL, stderr=subprocess.PIPE,
@@ -109,14 +109,14 @@ async def tab(browser, directory):
     try:
         async with asyncio.timeout(DEADLINE_S):
             while not (listening := re.search(rb"listening on ws://([\d.:]+)/", await process.stderr.readline())):
-                assert not process.stderr.at_eof(), "the browser ended"
+                assert not process.stderr.at_eof(), "the browser exited"
         async with aiohttp.ClientSession() as session:
             async with session.get(f"http://{listening[1].decode()}/json/list") as answer:
                 pages = [one for one in await answer.json(content_type=None) if one["type"] == "page"]
             async with session.ws_connect(pages[0]["webSocketDebuggerUrl"], max_msg_size=0) as socket:
                 yield Tab(socket)
     finally:
-        os.killpg(process.pid, signal.SIGTERM)  # the command is a script, and the browser its child
+        os.killpg(process.pid, signal.SIGTERM)  # the command is a wrapper script, and the browser is its child
         await asyncio.wait_for(process.communicate(), DEADLINE_S)
 
 
@@ -138,7 +138,7 @@ async def look(browser, report, directory):
         assert await page.value("document.documentElement.scrollWidth") == 360
         assert page.complaints == []
         await page.value("document.body.insertAdjacentHTML('beforeend', '<img src=\"data:,\">')")
-        while not page.complaints:  # one that the policy forbids: so the silence until here meant something
+        while not page.complaints:  # a deliberate CSP violation proves that errors are reported at all
             await page.hear()
 
 

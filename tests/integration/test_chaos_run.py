@@ -1,4 +1,4 @@
-"""``raftkv chaos`` as a user types it: against nodes of its own, and against a cluster that is there."""
+"""End-to-end tests of ``raftkv chaos``, against a dev cluster and against an existing cluster."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def results(runs):
 
 
 @pytest.mark.integration
-def test_one_command_gives_a_verdict_on_a_cluster_of_its_own(tmp_path):
+def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(tmp_path):
     done = chaos(
         "run", "--workload", "all", "--nemesis", "partition,kill-leader,clock,pause-leader", "--time", "14", "--concurrency", "26",
         "--seed", "7", cwd=tmp_path,
@@ -98,7 +98,7 @@ def test_only_a_broken_connection_to_a_killed_node_may_leave_an_outcome_unknown(
 
 
 @pytest.mark.integration
-def test_a_cluster_that_is_there_is_used_and_hooks_are_told_of_faults(cluster, tmp_path):
+def test_run_attaches_to_an_existing_cluster_and_calls_the_fault_hook(cluster, tmp_path):
     with cluster.connect(0) as connection:
         connection.ask("ACL", "SETUSER", "ops", "on", ">chosen", "role:admin")
         connection.ask("ACL", "SETUSER", "default", "off")
@@ -116,7 +116,7 @@ def test_a_cluster_that_is_there_is_used_and_hooks_are_told_of_faults(cluster, t
 
 
 @pytest.mark.integration
-def test_what_cannot_be_done_is_said_before_anything_starts(shared_cluster, tmp_path):
+def test_invalid_options_are_rejected_before_the_run_starts(shared_cluster, tmp_path):
     def refused(*words):
         done = chaos("run", *words, cwd=tmp_path)
         assert done.returncode == 2, done.stdout + done.stderr
@@ -130,7 +130,7 @@ def test_what_cannot_be_done_is_said_before_anything_starts(shared_cluster, tmp_
     assert "no raftkv node answers" in refused("--cluster", "127.0.0.1:1", "--nemesis", "none")
 
 
-def test_names_stand_for_all_that_begin_with_them():
+def test_nemesis_name_selects_all_nemeses_with_that_prefix():
     assert {one.name for one in chosen("kill")} == {"kill-leader", "kill-follower", "kill-all"}
     assert [one.name for one in chosen("transfer,none")] == ["transfer"]
     assert {one.name for one in chosen("all")} == NEMESES.keys() - {"upgrade"}
@@ -139,7 +139,7 @@ def test_names_stand_for_all_that_begin_with_them():
         chosen("kill,x")
 
 
-def test_everything_is_listed(tmp_path):
+def test_list_shows_every_workload_and_nemesis(tmp_path):
     listed = chaos("list", cwd=tmp_path).stdout
     for one in [*WORKLOADS, *NEMESES]:
         assert f"  {one} " in listed

@@ -1,4 +1,4 @@
-"""How `make bench` runs redis-benchmark's default tests, against a cluster."""
+"""Runs redis-benchmark's default tests against a cluster, as `make bench` does."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.skipif(shutil.which("redis-benchmark") is None, reason=
 SHARE = 0.01
 
 
-def test_every_test_is_answered_and_costs_processor_time(shared_cluster):
+def test_every_benchmark_runs_without_errors_and_uses_cpu_time(shared_cluster):
     place = shared_cluster.leader()
     port = shared_cluster.ports[place]
     meter = Meter({"leader": [shared_cluster.pids[place]]})

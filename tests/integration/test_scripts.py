@@ -1,4 +1,4 @@
-"""Scripts on real nodes: known to all, one step, through the death of a leader, and as redis-py sends them."""
+"""Scripts on a real cluster: replication of loaded scripts, failover, long scripts, and compatibility with redis-py."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def clients(cluster: Cluster) -> list[redis.Redis]:
     return [redis.Redis(port=port, decode_responses=True, socket_timeout=60) for port in cluster.ports]
 
 
-def test_what_one_node_has_seen_all_know(cluster: Cluster) -> None:
+def test_script_loaded_on_one_node_runs_on_all_nodes(cluster: Cluster) -> None:
     one, two, three = clients(cluster)
     digest = one.script_load(TAKE)
     assert [node.evalsha(digest, 2, "n", "row") for node in (one, two, three)] == [1, 2, 3]
@@ -38,7 +38,7 @@ def test_what_one_node_has_seen_all_know(cluster: Cluster) -> None:
     cluster.wait_converged()
 
 
-def test_scripts_survive_the_leader_and_a_restart(cluster: Cluster) -> None:
+def test_scripts_survive_a_failover_and_a_restart(cluster: Cluster) -> None:
     nodes = clients(cluster)
     leader = cluster.leader()
     digest = nodes[leader].script_load(TAKE)
@@ -55,7 +55,7 @@ def test_scripts_survive_the_leader_and_a_restart(cluster: Cluster) -> None:
     cluster.wait_converged()
 
 
-def test_a_long_script_does_not_cost_the_leader_its_place(cluster: Cluster) -> None:
+def test_long_script_does_not_trigger_an_election(cluster: Cluster) -> None:
     nodes = clients(cluster)
     leader = cluster.leader()
     term = cluster.status(leader, "term")

@@ -1,4 +1,4 @@
-"""A cluster behind toxiproxy: every link between its members, and every client's, goes through a proxy of its own."""
+"""A cluster behind toxiproxy, with a separate proxy for every peer link and client link."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LOOPBACK = "127.0.0.1"
 
 @pytest.fixture
 def behind_proxies(make_cluster, tmp_path):
-    """Three nodes, and the mesh that they are in."""
+    """A three-node cluster and the mesh of its proxies."""
     cluster = make_cluster(start=False)
     names = [member.node_id for member in cluster.members]
     peers = {member.node_id: f"{LOOPBACK}:{member.peer_port}" for member in cluster.members}
@@ -31,7 +31,7 @@ def behind_proxies(make_cluster, tmp_path):
         process.wait()
 
 
-def test_a_leader_that_nobody_hears_is_replaced_and_follows_when_it_is_heard(behind_proxies, wait_until):
+def test_leader_with_cut_outgoing_links_is_replaced_and_becomes_a_follower(behind_proxies, wait_until):
     cluster, mesh = behind_proxies
     names = [member.node_id for member in cluster.members]
 
@@ -49,7 +49,7 @@ def test_a_leader_that_nobody_hears_is_replaced_and_follows_when_it_is_heard(beh
     for place in others:
         assert ask(place, "INCR", "a") == 2 + others.index(place)
     wait_until(
-        lambda: cluster.status(old, "role") == {"role": "follower"}, "the old leader hears that there is another"
+        lambda: cluster.status(old, "role") == {"role": "follower"}, "the old leader steps down"
     )
     mesh.heal()
     cluster.wait_ready()

@@ -1,4 +1,4 @@
-"""The command fuzzer: it finds nothing, it reaches every command, and it finds bugs that are injected."""
+"""The command fuzzer passes on the current code, reaches every command, and detects injected bugs."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def release(tmp_path_factory):
     return tree
 
 
-# ------------------------------------------------------------------ it finds nothing
+# ------------------------------------------------------------------ the current code passes
 @pytest.mark.parametrize("seed", range(1, 17))
 def test_generated_commands_pass_all_checks(seed):
     assert_passes(Case.of(MIXED, seed, LENGTH))
@@ -72,14 +72,14 @@ def test_a_long_run_finds_nothing(mode, commands, release):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-# ------------------------------------------------------------------ it reaches every command
+# ------------------------------------------------------------------ coverage of commands
 def succeeds_sometimes(command, run):
     generator = calls.Generator(Random(command.full_name))
     return any(not isinstance(run(generator.call(command)), CommandError) for _ in range(200))
 
 
 def test_every_data_command_succeeds_sometimes():
-    """A command that fails here needs values for its placeholders in chaos/fuzz/words.py."""
+    """A command that fails here needs values for its placeholders in chaos/fuzz/arguments.py."""
     context, eventual = Context(Keyspace()), EventualWorld(1).members["n1"]
 
     def run(argv):
@@ -135,7 +135,7 @@ def test_undamaged_payloads_and_fixed_scripts_are_valid():
     assert all(lookup(argv).function(context, argv) for argv in valid)
 
 
-# ------------------------------------------------------------------ it finds injected bugs
+# ------------------------------------------------------------------ injected bugs
 def first_failure(mode, release=None):
     for seed in range(1, 40):
         case = Case(mode, seed, 500, release)

@@ -15,7 +15,7 @@ from chaos.checker import EARLY_S, LATE_S
 from chaos.history import Operation
 
 ANY = object()
-"""A reply that says nothing."""
+"""Marks a reply that reveals nothing about the state."""
 
 
 def register(state, action, argument):
@@ -58,7 +58,9 @@ def subsets(items):
 
 
 def exists_order(history, initial, following):
-    """Whether some order of all acknowledged and any unknown operations respects time and ``following``."""
+    """Return whether some order of all acknowledged and any indeterminate operations respects real time and
+    ``following``.
+    """
 
     def extend(state, left):
         if all(one.outcome == "info" for one in left):
@@ -87,7 +89,7 @@ def linearizable(history):
 
 
 def set_holds(history):
-    """Each element by itself is a linearizable flag."""
+    """Check a set by treating each element as a separate linearizable flag."""
     reads = [one for one in history if one.action == "read" and one.outcome == "ok"]
     elements = {one.argument for one in history if one.action == "add"} | {x for one in reads for x in one.result}
     return all(
@@ -100,7 +102,7 @@ def set_holds(history):
 
 
 def ids_hold(history):
-    """The counter may skip numbers."""
+    """Check that ids increase in some valid order. The counter may skip numbers."""
 
     def following(state, one):
         return [one.result] if one.result >= state + (one.action == "take") else []
@@ -120,7 +122,10 @@ def fenced_holds(history):
 
 
 def expiring_holds(history):
-    """The state is (now, value, earliest expiry, latest expiry); every operation gets a point in time."""
+    """Check a register with a TTL by assigning each operation a point in time.
+
+    The state is (now, value, earliest expiry, latest expiry).
+    """
 
     def following(state, one):
         now, value, earliest, latest = state
@@ -147,7 +152,7 @@ def expiring_holds(history):
 
 
 def converged(history):
-    """Whether the final reads are equal, and some choice of the unknown writes leads to them."""
+    """Return whether the final reads are equal and some subset of the indeterminate writes explains them."""
     results = [one.result for one in history if one.action == "read"]
     writes = [one for one in history if one.action != "read"]
     certain, unknown = ([one for one in writes if one.outcome == outcome] for outcome in ("ok", "info"))
@@ -166,7 +171,9 @@ def _winners(writes):
 
 
 def _carts(writes):
-    """Each remove cancels any adds of its element that began before it ended; it replies whether there were some."""
+    """Yield the possible final sets. A remove may cancel any adds of its element that were invoked before it
+    completed.
+    """
     adds = [one for one in writes if one.action == "add"]
     choices = [
         [

@@ -7,7 +7,9 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def _logs_unconfigured():
-    """Whoever starts a node configures the logs of the whole process, also an integration test on the same worker."""
+    """Reset logging. Starting a node configures it for the whole process, and an integration test may share this
+    worker.
+    """
     root = logging.getLogger("raftkv")
     root.handlers[:], root.propagate = [], True
     root.setLevel(logging.NOTSET)

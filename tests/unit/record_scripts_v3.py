@@ -1,4 +1,4 @@
-"""Records what release 412f4ba answers to scripts, for test_scripts_v3.py.
+"""Records the replies of release 412f4ba to scripts, for test_scripts_v3.py.
 
     PYTHONPATH=<a checkout of 412f4ba> python -P tests/unit/record_scripts_v3.py
 
@@ -21,7 +21,7 @@ RECORDING = Path(__file__).with_name("scripts_v3.json")
 
 
 def replay(case: dict[str, Any], machine: StateMachine) -> tuple[list[str], str]:
-    """Apply each command in an entry of version 3. The replies in RESP3, and the digest of the state."""
+    """Apply each command in a version 3 entry. Return the replies in RESP3 and the digest of the final state."""
     replies = []
     for words in case["commands"]:
         argv = [word.encode("latin-1") for word in words]

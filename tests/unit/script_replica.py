@@ -13,7 +13,7 @@ Word = str | int | bytes
 
 
 class Replica:
-    """Applies commands in entries of one version, all with the same stamp."""
+    """Applies commands in log entries of one version, all with the same timestamp."""
 
     def __init__(self, version: int) -> None:
         self.machine = StateMachine()
@@ -21,7 +21,7 @@ class Replica:
         self.stamp_ms = 1_000_000
 
     def apply(self, commands: list[list[Word]]) -> list[Any]:
-        """The replies to commands that share an entry."""
+        """Apply the commands in one log entry and return their replies."""
         rows = [[word if isinstance(word, bytes) else str(word).encode() for word in words] for words in commands]
         entry = header(self.stamp_ms, self.version) + b"".join(plain(0, len(rows), list(map(encode_command, rows))))
         return self.machine.apply(self.machine.index + 1, entry)[0]

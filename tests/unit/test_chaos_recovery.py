@@ -1,4 +1,4 @@
-"""A fault lasts until the cluster has recovered, and the next one does not start before."""
+"""A fault lasts until the cluster has recovered, and the next fault does not start before then."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_a_dead_node_ends_the_final_reads_and_the_result_says_why(load):
     assert "k (the final read of process 20 got no reply)" in row["note"]
 
 
-def test_a_slow_reply_is_no_divergence(load, tmp_path):
+def test_slow_reply_is_not_a_divergence(load, tmp_path):
     run = Run(Plan([], [], 0, 1, 1, tmp_path, ""), mock.Mock(addresses=["unused:1"], present=[0]), lambda _text: None)
     run.load.close()
     run.load = load

@@ -1,4 +1,4 @@
-"""The report of a chaos run: what it says, what it chooses to show, and that nothing in it can become markup."""
+"""The report of a chaos run: its text, its choice of operations, and the escaping of user data."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def write_run(directory, events, **results):
 
 
 class Reader(HTMLParser):
-    """Tags, attributes and text as a browser would find them."""
+    """Collects the tags, attributes and text of a page as a browser would parse them."""
 
     def __init__(self, text):
         super().__init__()
@@ -58,7 +58,7 @@ class Reader(HTMLParser):
 
 
 # ------------------------------------------------------------------ text
-def test_users_text_stays_text_wherever_it_stands(tmp_path):
+def test_user_data_is_escaped_everywhere(tmp_path):
     fields = {"process": 0, "model": HOSTILE, "action": HOSTILE, "key": HOSTILE}
     deed = fields | {"argument": HOSTILE, "outcome": "ok", "result": [HOSTILE], "invoked": 0.1, "completed": None}
     found = Reader(
@@ -81,7 +81,7 @@ def test_users_text_stays_text_wherever_it_stands(tmp_path):
     assert found.text.count("<img src=x onerror=alert(1)>\"'&amp;\\u202eback\\x00\\ud800") > 15
 
 
-def test_what_cannot_be_seen_is_shown_and_what_scripts_need_is_kept():
+def test_invisible_characters_are_escaped_and_joiners_are_kept():
     assert html(element("p", "a\x1b\u2066b\u200dc\n")) == "<!DOCTYPE html>\n<p>a\\x1b\\u2066b\u200dc\n</p>\n"
 
 
@@ -97,16 +97,16 @@ def test_what_cannot_be_seen_is_shown_and_what_scripts_need_is_kept():
         ({"a": 1}, None, '{"a": 1}'),
     ],
 )
-def test_values_are_short(value, at, text):
+def test_long_values_are_truncated(value, at, text):
     assert shown(value, at) == text
 
 
 @pytest.mark.parametrize(
     ("seconds", "text"),
     [(0, "0 s"), (0.0000014, "1.40 µs"), (0.0123, "12.3 ms"), (1, "1 s"), (61.24, "61.2 s"), (3725, "1 h 2 min"),
-     (math.inf, "without end"), (None, "not measured")],
+     (math.inf, "unbounded"), (None, "not measured")],
 )  # fmt: skip
-def test_times_have_the_digits_that_count(seconds, text):
+def test_durations_are_formatted_with_significant_digits(seconds, text):
     assert span(seconds) == text
 
 
@@ -122,19 +122,19 @@ ROLES = {"n1": ((0.0, "leader", 1), (3.0, "down", 1)), "n2": ((0.0, "follower", 
         (Results("ok"), "No acknowledged write was lost or seen out of order in 2 operations."),
         (Results("ok", faults=KILLS, roles=ROLES), "in 2 operations, while the leader was killed twice."),
         (Results("ok", faults=KILLS), "while nodes were killed twice."),
-        (Results("ok", faults=(*KILLS, Fault("flood", 1.0))), "killed twice and the fault “flood” struck once."),
-        (Results("ok", faults=tuple(Fault(name, 1.0) for name in "abcd")), "while 4 faults of 4 kinds struck."),
-        (Results("ok", checks=(Check("converged", "ok"),)), "Every promise that was checked was kept in 2 operations."),
-        (Results("refuted", checks=(Check("linearizable", "ok"), Check("total", "refuted"))), "a promise was broken once"),
-        (Results("refuted"), "REFUTED: data was lost, repeated or seen out of order once in 2 operations."),
-        (Results("unknown", checks=(Check("linearizable", "unknown", workload="set"),)), "UNKNOWN: set could not be judged in time."),
+        (Results("ok", faults=(*KILLS, Fault("flood", 1.0))), "killed twice and the fault “flood” was injected once."),
+        (Results("ok", faults=tuple(Fault(name, 1.0) for name in "abcd")), "while 4 faults of 4 kinds were injected."),
+        (Results("ok", checks=(Check("converged", "ok"),)), "All checked properties held in 2 operations."),
+        (Results("refuted", checks=(Check("linearizable", "ok"), Check("total", "refuted"))), "a property was violated once"),
+        (Results("refuted"), "INVALID: data was lost, repeated or seen out of order once in 2 operations."),
+        (Results("unknown", checks=(Check("linearizable", "unknown", workload="set"),)), "UNKNOWN: set could not be checked in time."),
     ],
 )  # fmt: skip
 def test_the_verdict_is_a_sentence(results, text):
     assert text in sentence(results, SERIES)
 
 
-def test_a_run_without_success_is_no_success():
+def test_run_without_acknowledged_operations_is_not_reported_as_a_success():
     assert "this run shows nothing" in sentence(Results("ok"), summarize([]))
 
 
@@ -161,12 +161,12 @@ def test_rates_latencies_and_reasons():
 
 
 @pytest.mark.parametrize("until", [0.0003, 0.9, 7, 61, 600, 86400, 1e7])
-def test_there_are_a_few_round_times(until):
+def test_axis_has_between_four_and_nine_ticks(until):
     assert 4 <= len(ticks(until)) <= 9
     assert ticks(until)[-1] <= until * (1 + 1e-9)
 
 
-def test_a_long_history_makes_no_long_page():
+def test_page_size_is_bounded_for_a_long_history():
     random = Random(1)
     operations = [
         operation("write", number, None, number / 100, number / 100 + 10 ** random.uniform(-5, 1))
@@ -205,7 +205,7 @@ def test_a_stale_read_is_shown_with_its_writer_and_what_replaced_it():
     assert [one.argument for one in choose(whole)] == ["old", "new95", "new96", "new97", "new98", "new99", None]
 
 
-def test_lists_that_differ_are_shown_where_they_do(tmp_path):
+def test_conflicting_lists_are_shown_at_their_first_difference(tmp_path):
     read = {"process": 1, "action": "read", "key": "l", "outcome": "ok", "invoked": 1, "completed": 2}
     lists = [list(range(50)), [*range(20), 21, 20, *range(22, 50)]]
     text = write_run(
@@ -229,7 +229,7 @@ def test_lists_that_differ_are_shown_where_they_do(tmp_path):
         ("history.jsonl", "[]", "history.jsonl is no history"),
     ],
 )
-def test_files_that_are_something_else_are_named(tmp_path, name, text, message):
+def test_malformed_input_file_is_named_in_the_error(tmp_path, name, text, message):
     write_run(tmp_path, [])
     (tmp_path / name).write_text(text)
     with pytest.raises(ValueError, match=message):

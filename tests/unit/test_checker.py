@@ -1,4 +1,4 @@
-"""The judge of histories: legal ones are accepted, and each kind of planted lie is caught."""
+"""The linearizability checker accepts valid histories and detects each kind of anomaly."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from chaos.history import NEVER, Operation, Recorder, load, pair
 
 
 class Story:
-    """Writes operations down as ``(start, end)`` of whole seconds."""
+    """Builds a history from operations with explicit start and end times in seconds."""
 
     def __init__(self, model: str, key: str = "k") -> None:
         self.model = model
@@ -140,7 +140,7 @@ def test_list_sequence():
         (["a", "c", "b"], "appended at 2, but its value is read at 3"),
         (["a", "b", "c", "x"], "'x' was read, but nobody appended it"),
         (["a", "b", "c", "refused"], "'refused' was refused for certain, but it is there"),
-        (["a", "b"], "no order of the operations"),  # no place contradicts it: the read comes too late
+        (["a", "b"], "no order of the operations"),  # no position is wrong, but the read is too late to miss "c"
     ],
     ids=["lost", "duplicate", "reordered", "invented", "error but committed", "lost at the end"],
 )
@@ -161,7 +161,7 @@ def test_list_reads_that_disagree():
     assert "no beginning of another" in story.read(3, 4, ["b", "a"]).reasons
 
 
-def test_list_order_of_time():
+def test_list_order_must_respect_real_time():
     story = Story("list").ok(0, 1, "append", "a").ok(2, 3, "append", "b").read(4, 5, ["b", "a"])
     assert not story.holds
 
@@ -173,14 +173,14 @@ def test_list_unknown_append():
     assert not story.read(7, 8, ["b"]).holds
 
 
-def test_list_unknown_append_fills_a_gap_behind_the_last_read():
+def test_list_unknown_append_fills_a_gap_beyond_the_last_read():
     story = Story("list").info(0, "append", "a").read(1, 2, [])
     assert story.ok(3, 4, "append", "b", 2).holds
     assert not story.ok(5, 6, "append", "c", 4).holds
 
 
 # ------------------------------------------------------------------ keys that expire
-def test_a_value_that_was_seen_gone_stays_gone():
+def test_value_observed_as_expired_stays_expired():
     story = Story("expiring").ok(0, 1, "write", ["a", 5000]).read(5.5, 6, None)
     assert story.holds
     assert story.ok(5.2, 7, "keep", None, False).holds
@@ -188,7 +188,7 @@ def test_a_value_that_was_seen_gone_stays_gone():
 
 
 @pytest.mark.parametrize(("action", "argument"), [("keep", None), ("prolong", 60_000), ("replace", ["b", 0])])
-def test_a_write_that_finds_what_was_seen_gone_is_caught(action, argument):
+def test_write_that_finds_an_expired_value_is_a_violation(action, argument):
     story = Story("expiring").ok(0, 1, "write", ["a", 5000]).read(6, 7, None)
     assert not story.ok(8, 9, action, argument, True).holds
 
@@ -196,13 +196,13 @@ def test_a_write_that_finds_what_was_seen_gone_is_caught(action, argument):
 @pytest.mark.parametrize(
     ("action", "argument", "value"), [("keep", None, "a"), ("prolong", 60_000, "a"), ("replace", ["b", 0], "b")]
 )
-def test_a_value_that_was_kept_in_time_is_there(action, argument, value):
+def test_value_whose_ttl_was_extended_in_time_survives(action, argument, value):
     story = Story("expiring").ok(0, 1, "write", ["a", 5000]).ok(4, 7, action, argument, True)
     assert story.read(30, 31, value).holds
     assert not story.read(32, 33, None).holds
 
 
-def test_a_life_may_end_early_and_late_by_as_much_as_clocks_allow():
+def test_expiry_may_be_early_or_late_within_the_clock_tolerance():
     def born() -> Story:
         return Story("expiring").ok(0, 1, "write", ["a", 5000])
 
@@ -212,13 +212,13 @@ def test_a_life_may_end_early_and_late_by_as_much_as_clocks_allow():
     assert not born().read(6 + checker.LATE_S + 1, 30, "a").holds
 
 
-def test_what_is_not_there_cannot_be_kept_and_what_lives_for_ever_need_not():
+def test_ttl_commands_on_a_missing_or_persistent_key():
     assert not Story("expiring").ok(0, 1, "prolong", 100, True).holds
     assert Story("expiring").ok(0, 1, "write", ["a", 0]).ok(2, 3, "keep", None, False).read(4, 5, "a").holds
     assert not Story("expiring").ok(0, 1, "write", ["a", 0]).ok(2, 3, "prolong", 9, False).holds
 
 
-def test_unknown_operations_that_nothing_needs_are_not_tried_in_all_combinations():
+def test_irrelevant_unknown_operations_do_not_blow_up_the_search():
     story = Story("expiring")
     for number in range(12):
         story.info(number, "write", [f"v{number}", 100]).info(number, "prolong", 100)
@@ -226,13 +226,13 @@ def test_unknown_operations_that_nothing_needs_are_not_tried_in_all_combinations
     assert "no order" in story.read(26, 27, "v3").reasons
 
 
-def test_an_unknown_write_may_have_begun_another_life():
+def test_unknown_write_may_have_changed_the_ttl():
     story = Story("expiring").ok(0, 1, "write", ["a", 5000]).info(2, "keep", None)
     assert story.read(30, 31, "a").holds
     assert story.info(32, "write", ["b", 1000]).read(40, 41, None).holds
 
 
-def test_an_unknown_persist_does_not_bring_back_a_value_that_was_read_as_gone_much_later():
+def test_unknown_persist_does_not_resurrect_an_expired_value():
     story = Story("expiring").ok(0, 1, "write", ["a", 5000]).info(2, "keep", None).read(30, 31, None)
     assert story.holds
     assert not story.read(32, 33, "a").holds
@@ -244,7 +244,7 @@ _SPAN = st.integers(0, 40)
 
 @st.composite
 def legal(draw: st.DrawFn, model: str) -> list[Operation]:
-    """A store that works: operations take effect one after the other, at a moment within their intervals."""
+    """Generate a valid history: operations take effect one at a time, each at a point within its interval."""
     register: str | None = None
     total = 0
     values: list[str] = []
@@ -281,7 +281,7 @@ def legal(draw: st.DrawFn, model: str) -> list[Operation]:
 @pytest.mark.parametrize("model", ["register", "counter", "list"])
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
-def test_what_a_correct_store_does_is_accepted(model: str, data: st.DataObject):
+def test_history_of_a_correct_store_is_accepted(model: str, data: st.DataObject):
     verdict = check(data.draw(legal(model)))
     assert verdict.linearizable, str(verdict)
 
@@ -308,7 +308,7 @@ def test_an_acknowledged_write_that_the_last_read_misses_is_caught(model: str, d
 
 @st.composite
 def lives(draw: st.DrawFn) -> list[Operation]:
-    """A store in which keys expire, on a clock that is exact."""
+    """Generate a valid history of a key with a TTL, on an exact clock."""
     story, value, due = Story("expiring"), None, float("inf")
     for moment in range(draw(st.integers(0, 40))):
         at = float(moment)
@@ -334,13 +334,13 @@ def lives(draw: st.DrawFn) -> list[Operation]:
 
 @settings(max_examples=100, deadline=None)
 @given(lives())
-def test_what_a_correct_store_does_with_keys_that_expire_is_accepted(operations: list[Operation]):
+def test_history_of_a_correct_store_with_ttls_is_accepted(operations: list[Operation]):
     verdict = check(operations)
     assert verdict.linearizable, str(verdict)
 
 
-# ------------------------------------------------------------------ the record
-def test_keys_are_judged_one_by_one():
+# ------------------------------------------------------------------ verdicts and recording
+def test_keys_are_checked_independently():
     good = Story("register", "good").ok(0, 1, "write", "a").read(2, 3, "a")
     bad = Story("register", "bad").read(0, 1, "a")
     verdict = check(good.operations + bad.operations)
@@ -348,7 +348,7 @@ def test_keys_are_judged_one_by_one():
     assert (verdict.keys, verdict.operations) == (2, 3)
 
 
-def test_too_hard_is_no_acquittal(monkeypatch: pytest.MonkeyPatch):
+def test_search_limit_gives_unknown_instead_of_valid(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(checker, "CONFIGURATIONS_MAX", 100)
     story = Story("register")
     for number in range(12):
@@ -359,7 +359,7 @@ def test_too_hard_is_no_acquittal(monkeypatch: pytest.MonkeyPatch):
     assert not verdict.violations
 
 
-def test_a_history_that_shows_nothing_is_not_linearizable():
+def test_history_without_observations_is_not_linearizable():
     assert not check([]).linearizable
     assert not Story("register").ok(0, 1, "write", "a").info(2, "read", None).holds
     assert not Story("register").ok(0, 1, "swap", "a").read(2, 3, "a").holds
@@ -370,12 +370,12 @@ def test_the_deadline_also_ends_the_search_of_one_key():
         checker.check_key("k", Story("register").read(0, 1, None).operations, until=-1)
 
 
-def test_one_key_is_one_kind_of_thing():
+def test_key_used_with_two_models_is_an_error():
     with pytest.raises(ValueError, match="counter and list"):
         check(Story("list").ok(0, 1, "append", 1, 1).operations + Story("counter").ok(0, 1, "add", 1, 1).operations)
 
 
-def test_recorder_writes_what_it_pairs(tmp_path):
+def test_recorded_history_matches_the_saved_file(tmp_path):
     ticks = count()
     path = tmp_path / "history.jsonl"
     recorder = Recorder(path, monotonic=lambda: float(next(ticks)))
@@ -400,14 +400,14 @@ def test_recorder_writes_what_it_pairs(tmp_path):
     }  # fmt: skip
 
 
-def test_a_verdict_is_given_once():
+def test_operation_completes_only_once():
     call = Recorder().invoke(1, "register", "read", "k")
     call.ok(None)
     with pytest.raises(ValueError, match="ended already"):
         call.info("again")
 
 
-def test_events_that_do_not_fit_together():
+def test_mismatched_events_are_rejected():
     event = {"time": 0.0, "process": 1, "model": "list", "action": "read", "key": "k", "value": None}
     with pytest.raises(ValueError, match="before the end of the last"):
         pair([event | {"type": "invoke"}, event | {"type": "invoke"}])

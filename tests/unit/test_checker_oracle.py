@@ -31,7 +31,7 @@ SEEDS = 1000
 
 
 def compare(model, seeds):
-    """Return how often each answer was given."""
+    """Compare the checker with brute force on ``seeds`` histories, and return how often each verdict occurred."""
     answers = Counter()
     for seed in range(seeds):
         history = history_of(model, seed)
@@ -44,7 +44,7 @@ def compare(model, seeds):
 
 @pytest.mark.parametrize("seeds", [SEEDS, pytest.param(50_000, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("model", ORACLES)
-def test_the_verdict_is_that_of_brute_force(model, seeds):
+def test_verdict_matches_brute_force(model, seeds):
     answers = compare(model, seeds)
     assert min(answers["ok"], answers["refuted"]) > seeds / 10, answers
 
@@ -74,13 +74,13 @@ def by_new_value(task):
 
 
 def unknown_writes_only_if_read(history, tasks=checker._register_tasks):
-    """Forgets that a compare-and-set observes a value, too."""
+    """Unsound: ignore that a compare-and-set also observes a value."""
     read = {one.result for one in history if one.action == "read"}
     return tasks([one for one in history if one.outcome == "ok" or one.action != "write" or one.argument in read])
 
 
 def eager_writes(under_way, configuration, successors=checker._UnderWay.successors):
-    """Lets any operation take effect as soon as it can, which is right only for reads."""
+    """Unsound: let any operation take effect as early as possible, which is correct only for reads."""
     return successors(under_way, configuration)[:1]
 
 
@@ -105,7 +105,7 @@ UNSOUND = {
 
 
 @pytest.mark.parametrize("rule", UNSOUND)
-def test_an_unsound_rule_is_noticed(rule, monkeypatch):
+def test_unsound_rule_is_detected(rule, monkeypatch):
     model, *patch = UNSOUND[rule]
     monkeypatch.setattr(*patch)
     with pytest.raises(AssertionError, match=f"{model}, seed"):

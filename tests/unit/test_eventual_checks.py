@@ -1,4 +1,4 @@
-"""The checkers of the eventual workloads reject losses, allow unknown outcomes, and never pass what they did not read."""
+"""The eventual checkers detect lost writes, allow indeterminate outcomes, and report unknown without final reads."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ CASES = [
 
 
 def checked(model, steps, path):
-    """Return the finding for operations that run one after the other, read back from a saved history."""
+    """Record sequential operations, load the saved history, and return the result of checking it."""
     recorder = Recorder(path)
     for process, (action, argument, reply) in enumerate(steps):
         call = recorder.invoke(process, model, action, "k", argument)
@@ -67,7 +67,7 @@ def test_a_saved_history_is_checked(model, operations, valid, invalid, reason, t
 @pytest.mark.parametrize(
     ("model", "operations", "final", "answer"),
     [
-        # No replica, however stale, can give these replies.
+        # No replica, however stale, can send these replies.
         (LIST, [PUSH, ("observe", None, ["a", "z"])], ["a", "b"], "refuted"),
         (LIST, [PUSH, ("observe", None, ["a", "a"])], ["a", "b"], "refuted"),
         (LIST, [PUSH, ("pop", None, "z")], ["a", "b"], "refuted"),

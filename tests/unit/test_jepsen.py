@@ -1,4 +1,4 @@
-"""Histories of Jepsen are judged as ours are."""
+"""Jepsen histories in EDN are parsed and checked like raftkv's own."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from chaos.judges import answer_of, judge
 
 
 def history(*lines):
-    """Clients that ask one after the other: (f, argument, type, answer)."""
+    """Return the EDN history of sequential operations, each given as (f, argument, type, result)."""
     text = ""
     for number, (f, argument, outcome, answer) in enumerate(lines):
         for kind, value in (("invoke", argument), (outcome, answer)):
@@ -42,7 +42,7 @@ def test_registers(true, lie):
     assert verdict(history(*before, lie)) == "refuted"
 
 
-def test_each_key_of_independent_ones_is_a_register():
+def test_each_independent_key_is_a_register():
     before = (("write", '["a" 1]', "ok", '["a" 1]'), ("write", '["b" 2]', "ok", '["b" 2]'))
     assert verdict(history(*before, ("read", '["a" nil]', "ok", '["a" 1]'))) == "ok"
     assert verdict(history(*before, ("read", '["a" nil]', "ok", '["a" 2]'))) == "refuted"
@@ -60,7 +60,7 @@ def test_sets_queues_and_lists():
     assert verdict(history(*appended, ("txn", "[[:r 5 nil]]", "ok", "[[:r 5 []]]"))) == "refuted"
 
 
-def test_how_histories_are_saved():
+def test_all_layouts_of_a_history_file_are_read():
     lines = history(("write", "1", "ok", "1"), ("read", "nil", "ok", "1"))
     nemesis = '{:type :info, :f :start, :process :nemesis, :value #{"n1" \\"}}\n'.replace('\\"', "")
     tagged = lines.replace("{:type", "#jepsen.history.Op{:type")
@@ -84,7 +84,7 @@ def test_how_histories_are_saved():
         ("{:type :ok, :f :read, :process 1, :value 1}", "has not begun"),
     ],
 )
-def test_what_is_not_judged_is_said(text, message):
+def test_unsupported_history_is_rejected_with_a_reason(text, message):
     with pytest.raises(ValueError, match=message):
         jepsen.operations(text)
 

@@ -1,4 +1,4 @@
-"""Each judge lets pass what a correct store can answer, and finds the lie that is planted for it."""
+"""Each model's checker accepts the history of a correct store and detects that model's anomalies."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from chaos.workloads import ACCOUNTS, FUNDS, READS
 
 
 class Story:
-    """Operations one after the other; ``at`` and ``until`` place one among the others."""
+    """Builds a history of sequential operations."""
 
     def __init__(self):
         self.now = 0.0
@@ -79,19 +79,19 @@ def told(model, operations):
 
 
 @pytest.mark.parametrize("model", TRUE)
-def test_what_a_correct_store_answers_passes(model):
+def test_history_of_a_correct_store_is_valid(model):
     (found,) = told(model, TRUE[model]).findings()
     assert (found.answer, found.violations, found.judged) == ("ok", [], len(TRUE[model]))
 
 
 @pytest.mark.parametrize(("model", "operations", "reason"), LIES)
-def test_a_planted_lie_is_found(model, operations, reason):
+def test_anomaly_is_detected(model, operations, reason):
     (found,) = told(model, operations).findings()
     assert found.answer == "refuted"
     assert any(reason in one.reason for one in found.violations), found.violations
 
 
-def test_what_has_an_unknown_outcome_is_held_against_nobody():
+def test_indeterminate_operations_may_or_may_not_take_effect():
     story = Story()
     story.tell("queue", "push", "a", key="q")
     story.tell("queue", "pop", None, "connection lost", outcome="info", key="q")
@@ -103,14 +103,14 @@ def test_what_has_an_unknown_outcome_is_held_against_nobody():
     assert answer_of(story.findings()) == "ok"
 
 
-def test_what_was_refused_and_is_there_is_a_lie():
+def test_reading_a_failed_add_is_a_violation():
     story = Story()
     story.tell("set", "add", "x", "no leader", outcome="fail")
     story.tell("set", "read", None, ["x"])
     assert "refused for certain" in story.findings()[0].violations[0].reason
 
 
-def test_without_time_the_verdict_is_unknown_and_not_ok():
+def test_timeout_makes_the_verdict_unknown():
     story = told("set", TRUE["set"])
     (found,) = judge(story.recorder.operations(), within_s=-1)
     assert (found.answer, found.undecided, found.judged) == ("unknown", ["k"], 0)
@@ -133,7 +133,7 @@ def test_a_node_whose_final_read_failed_has_not_converged():
     assert answer_of(story.findings()) == "ok"
 
 
-def test_what_was_not_understood_is_unknown():
+def test_malformed_history_is_unknown():
     assert answer_of(judge([])) == "unknown"
     assert answer_of(told("tree", [("read", None, 1)]).findings()) == "unknown"
     assert answer_of(told("set", [("pop", 1), ("read", None, [])]).findings()) == "unknown"
@@ -142,12 +142,12 @@ def test_what_was_not_understood_is_unknown():
     assert answer_of(story.findings()) == "unknown", "one key under two models"
 
 
-def test_every_kind_of_data_has_a_judge_and_can_be_read():
+def test_every_model_has_a_checker_a_final_read_and_signatures():
     assert JUDGES.keys() == READS.keys() == SIGNATURES.keys()
 
 
-def test_a_large_history_is_judged_in_seconds():
-    """Its order is known, so that there is next to nothing to search; a search would take for ever."""
+def test_large_history_is_checked_in_seconds():
+    """The replies determine the order, so almost no search is needed. A full search would not finish."""
     story, rng = Story(), Random(1)
     lists, jobs = {}, 0
     for number in range(20_000):
@@ -161,4 +161,4 @@ def test_a_large_history_is_judged_in_seconds():
     story.tell("queue", "read", None, list(range(jobs, 20_000)), key="q")
     began = time.process_time()
     assert answer_of(story.findings()) == "ok"
-    print(f"{len(story.recorder.operations())} operations judged in {time.process_time() - began:.1f} s")
+    print(f"{len(story.recorder.operations())} operations checked in {time.process_time() - began:.1f} s")

@@ -1,4 +1,6 @@
-"""The leader's own eviction orders in a fuzzed log. ``raftkv fuzz`` has none, because they depend on the hash seed."""
+"""Adds the leader's eviction orders to a fuzzed log. ``raftkv fuzz`` omits them, because they depend on the
+hash seed.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ POLICIES = ["noeviction", "allkeys-lru", "allkeys-lfu", "allkeys-random", "volat
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))])
 def test_replicas_agree(seed):
-    """PYTHONHASHSEED repeats a history exactly."""
+    """To reproduce a failure exactly, set PYTHONHASHSEED."""
     rng, replicas = Random(seed), Replicas()
     leader = replicas.leader
     budget = Budget(Settings(), leader, dict, 1 << 30, Random(seed))

@@ -1,4 +1,4 @@
-"""Work within one Lua instruction or one command is charged, and the same on every replica."""
+"""Work inside a single Lua instruction or command is charged, and the charge is the same on every replica."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_work_within_an_instruction_is_charged(script: str) -> None:
         "local s = string.rep('a', 10000) for i = 1, 5e4 do tonumber(s) end",
     ],
 )
-def test_cheap_work_that_looks_alike_is_not_charged(script: str) -> None:
+def test_similar_but_cheap_work_is_not_charged(script: str) -> None:
     assert Replica(LATEST).eval(script + " return 1") == 1
 
 
@@ -85,7 +85,7 @@ def test_an_edit_near_the_head_of_a_long_list_is_cheap() -> None:
     assert replica.eval(script + " return 1") == 1
 
 
-def test_the_charges_depend_neither_on_the_past_nor_on_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_charges_do_not_depend_on_earlier_scripts_or_on_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     script = """
         local function count(...) return select('#', ...) end
         local step = coroutine.wrap(function() while true do coroutine.yield(math.floor(tonumber('1.5'))) end end)

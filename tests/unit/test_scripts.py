@@ -1,4 +1,6 @@
-"""What only our scripts have to keep: the same on every replica, an end to each, no way out, nothing that stays."""
+"""The guarantees of scripts beyond Redis compatibility: determinism, termination, sandboxing and isolation between
+runs.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +66,7 @@ def test_the_scripts_of_the_installed_client_are_known_to_old_logs() -> None:
 @pytest.mark.parametrize(
     "arguments", [("token", 5000, 0), ("token", 5000, 1), ("token", -20_000, 0), ("other", 5000, 0)]
 )
-def test_what_stands_for_a_lock_script_does_the_same(text: str, key: str, arguments: tuple[str | int, ...]) -> None:
+def test_builtin_lock_script_behaves_like_the_lua_original(text: str, key: str, arguments: tuple[str | int, ...]) -> None:
     found = []
     for command in (("EVAL", text), ("EVALSHA", sha1(text.encode()).hexdigest())):
         keyspace = Keyspace()
@@ -77,7 +79,7 @@ def test_what_stands_for_a_lock_script_does_the_same(text: str, key: str, argume
     assert found[0] == found[1]
 
 
-def test_an_entry_of_the_first_version_loads_nothing() -> None:
+def test_script_load_in_a_version_1_entry_stores_nothing() -> None:
     replica = Replica(V1)
     digest = replica.run("SCRIPT", "LOAD", TEXTS[0])
     replica.version = V2
@@ -86,10 +88,10 @@ def test_an_entry_of_the_first_version_loads_nothing() -> None:
     assert replica.run("SCRIPT", "EXISTS", digest) == [1]
 
 
-# ------------------------------------------------------------------ an end to each
+# ------------------------------------------------------------------ step and memory limits
 STEPS = engine.Limits(steps=200_000)
 MEMORY = engine.Limits(shared_kib=2048, private_kib=6 * 1024)
-"""Smaller: tests of them need not take seconds."""
+"""Lower limits, so that the tests run quickly."""
 
 
 def with_a_past() -> Replica:
@@ -125,13 +127,13 @@ def with_a_past() -> Replica:
         "setmetatable({}, {__index = function(t, k) while true do end end}).x = nil return setmetatable({}, {__index = function() while true do end end}).y",
     ],
 )
-def test_a_script_that_never_ends_is_stopped_at_the_same_step(monkeypatch: pytest.MonkeyPatch, script: str) -> None:
+def test_endless_script_is_stopped_at_the_same_step(monkeypatch: pytest.MonkeyPatch, script: str) -> None:
     monkeypatch.setattr(engine, "LIMITS", STEPS)
     fresh, used = Replica(LATEST), with_a_past()
     answers = [one.eval("redis.call('SET', 'before', 1) " + script) for one in (fresh, used)]
     assert "stopped after 200000 steps" in message(answers[0]) == message(answers[1])
     assert fresh.run("MGET", "before", "n") == used.run("MGET", "before", "n")
-    assert fresh.run("GET", "before") == b"1"  # as in Redis: what it wrote stays
+    assert fresh.run("GET", "before") == b"1"  # as in Redis, earlier writes are kept
 
 
 @pytest.mark.parametrize(
@@ -150,7 +152,7 @@ def test_a_script_that_never_ends_is_stopped_at_the_same_step(monkeypatch: pytes
         "return #string.gsub(string.rep('x', 4000), 'x', function() return string.rep('y', 50000) end)",
     ],
 )
-def test_a_script_that_takes_all_memory_is_stopped_at_the_same_command(
+def test_script_over_the_memory_limit_is_stopped_at_the_same_command(
     monkeypatch: pytest.MonkeyPatch, script: str
 ) -> None:
     monkeypatch.setattr(engine, "LIMITS", MEMORY)
@@ -160,7 +162,7 @@ def test_a_script_that_takes_all_memory_is_stopped_at_the_same_command(
     assert fresh.run("GET", "n") == used.run("GET", "n")
 
 
-def test_a_script_that_begins_again_does_nothing_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restarted_script_does_not_repeat_its_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine, "LIMITS", engine.Limits(shared_kib=2048))
     replica = Replica(LATEST)
     script = """
@@ -174,7 +176,7 @@ def test_a_script_that_begins_again_does_nothing_twice(monkeypatch: pytest.Monke
     assert replica.run("LRANGE", "seen", 0, -1) == [b"%d" % number for number in range(1, 61)]
 
 
-def test_patterns_that_are_matched_step_by_step_find_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lua_pattern_matcher_agrees_with_the_c_matcher(monkeypatch: pytest.MonkeyPatch) -> None:
     script = """
         local texts = {'key = value', 'f(a(b)c) x', 'THE (quick) fox', 'aaa', 'x=1, y=22', '2024-01-02', '', 'a]b', '%d%'}
         local patterns = {'(%w+)%s*=%s*(%w+)', '%b()', '%((%a+)%)', '^a-', 'a*$', '()a+()', '%f[%a]%a+', '(%d+)-(%d+)', '',
@@ -199,8 +201,8 @@ def test_patterns_that_are_matched_step_by_step_find_the_same(monkeypatch: pytes
     assert not different, different[:3]
 
 
-# ------------------------------------------------------------------ the same everywhere
-def test_replicas_with_another_past_come_to_the_same() -> None:
+# ------------------------------------------------------------------ determinism
+def test_replicas_with_different_histories_return_the_same_reply() -> None:
     script = """
         local t = {}
         for i = 1, 200 do t['key' .. i * 7 % 200] = i end
@@ -218,7 +220,7 @@ def test_replicas_with_another_past_come_to_the_same() -> None:
 
 
 def with_another_heap() -> Replica:
-    """Its objects lie at other addresses, and its stack has overflowed before."""
+    """Return a replica whose Lua objects have different addresses and whose stack has overflowed before."""
     replica = with_a_past()
     replica.eval("local t = {} for i = 1, 3000 do t[i] = {i} end local function f() f() end pcall(f)")
     replica.run("FUNCTION", "LOAD", LIBRARY)
@@ -253,7 +255,7 @@ LISTED = "local r = {} for k, v in pairs(t) do r[#r + 1] = v end return r"
         "local n = 0 local function f() n = n + 1 pcall(f) end f() return n",
     ],
 )
-def test_no_address_and_no_past_shows_in_a_result(script: str, used: Replica) -> None:
+def test_result_does_not_depend_on_addresses_or_earlier_scripts(script: str, used: Replica) -> None:
     fresh = Replica(LATEST)
     assert encode(fresh.eval(script), 3) == encode(used.eval(script), 3)
 
@@ -310,7 +312,7 @@ def test_a_restarted_script_logs_each_line_once(
     assert [record.fields["text"] for record in caplog.records] == ["before", "after"]
 
 
-def test_a_bug_in_a_command_is_not_the_scripts_to_catch(monkeypatch: pytest.MonkeyPatch, replica: Replica) -> None:
+def test_script_cannot_catch_an_internal_error_of_a_command(monkeypatch: pytest.MonkeyPatch, replica: Replica) -> None:
     monkeypatch.setitem(script_runs._SPECIAL, b"PING", lambda *_: 1 / 0)
     with pytest.raises(ApplyFailedError, match="ZeroDivisionError"):
         replica.eval("pcall(redis.pcall, 'PING') redis.call('SET', 'after', 1)")
@@ -336,7 +338,7 @@ def test_each_script_gets_a_later_time(replica: Replica) -> None:
     assert replica.eval("return redis.call('TIME')[2] == redis.call('TIME')[2]") == 1
 
 
-def test_the_time_of_scripts_is_in_snapshots_and_reads_leave_it_alone(replica: Replica) -> None:
+def test_script_time_is_saved_in_snapshots_and_not_advanced_by_reads(replica: Replica) -> None:
     replica.eval(NOW)
     reads = replica.machine.read(0, [[b"EVAL_RO", NOW.encode(), b"0"]] * 2, replica.stamp_ms, Random(1))
     assert reads == [1_000_000_001, 1_000_000_002]
@@ -346,7 +348,7 @@ def test_the_time_of_scripts_is_in_snapshots_and_reads_leave_it_alone(replica: R
     assert b"".join(restored.machine.dump()) == b"".join(replica.machine.dump())
 
 
-# ------------------------------------------------------------------ costs follow work
+# ------------------------------------------------------------------ costs are proportional to work
 def test_every_command_has_a_cost() -> None:
     callable_ = {
         name
@@ -369,7 +371,7 @@ def test_every_command_has_a_cost() -> None:
         "'JSON.GET', 'doc', '$..none'",
     ],
 )
-def test_a_command_costs_by_the_data_that_it_goes_over(monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+def test_command_cost_grows_with_the_data_it_scans(monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=1_000_000))
     replica = Replica(LATEST)
     replica.run("RPUSH", "list", *range(5000))
@@ -396,7 +398,7 @@ def test_a_linear_script_is_charged_linearly(monkeypatch: pytest.MonkeyPatch, sc
     assert Replica(LATEST).eval(script, ("x" * 99 + ",") * 3000) == 1
 
 
-# ------------------------------------------------------------------ no way out, nothing that stays
+# ------------------------------------------------------------------ sandbox and isolation
 @pytest.mark.parametrize(
     "name",
     [
@@ -415,11 +417,11 @@ def test_a_linear_script_is_charged_linearly(monkeypatch: pytest.MonkeyPatch, sc
         "module",
     ],
 )
-def test_there_is_no_way_out(replica: Replica, name: str) -> None:
+def test_unsafe_globals_are_unavailable(replica: Replica, name: str) -> None:
     assert "nonexistent global variable" in message(replica.eval(f"return {name}"))
 
 
-def test_no_object_of_the_host_is_in_reach(replica: Replica) -> None:
+def test_no_python_object_is_reachable(replica: Replica) -> None:
     script = """
         local seen, found = {}, {}
         local function look(value, path)
@@ -489,7 +491,7 @@ def test_scripts_and_functions_are_in_snapshots_and_in_the_digest(replica: Repli
     assert other.machine.digest()[0] == empty
 
 
-def test_scripts_that_only_came_with_eval_go_when_there_are_too_many() -> None:
+def test_eval_scripts_are_evicted_when_the_cache_is_full() -> None:
     library = Keyspace().library
     library.load(b"%040x" % 1, b"stays")
     for number in range(2, PASSING_MAX + 12):
@@ -501,14 +503,14 @@ def test_scripts_that_only_came_with_eval_go_when_there_are_too_many() -> None:
     assert (library.digest(), bool(library)) == (b"", False)
 
 
-def test_a_full_disk_refuses_what_scripts_write(replica: Replica) -> None:
+def test_full_disk_rejects_script_writes(replica: Replica) -> None:
     replica.machine.alarms.raise_("n1", "NOSPACE", "full", 0)
     replica.machine._note_alarms()
     assert replica.eval("return redis.pcall('SET', 'a', 1).err").startswith(b"NOSPACE")
     assert replica.eval("return redis.call('DEL', 'a')") == 0
 
 
-def test_commands_in_scripts_tell_of_their_keys(replica: Replica) -> None:
+def test_script_commands_emit_keyspace_events(replica: Replica) -> None:
     told: list[tuple[bytes, bytes]] = []
     machine = replica.machine
     events = Events(lambda: machine.keyspace, lambda _kind, event, _db, key: told.append((event, key)))
@@ -521,14 +523,14 @@ def test_the_version_that_scripts_see_is_that_of_info(replica: Replica) -> None:
     assert replica.eval("return redis.REDIS_VERSION") == REDIS_VERSION.encode()
 
 
-def test_long_rows_come_whole(replica: Replica) -> None:
+def test_long_arrays_and_argument_lists_are_passed_completely(replica: Replica) -> None:
     assert replica.eval("local t = {} for i = 1, 1001 do t[i] = i end return t") == list(range(1, 1002))
     words = [str(number) for number in range(500)]
     assert replica.eval("return ARGV", *words) == [word.encode() for word in words]
     assert replica.run("EVAL", "return {#KEYS, KEYS[300], #ARGV}", 300, *words) == [300, b"299", 200]
 
 
-def test_a_table_that_holds_itself_has_an_end(replica: Replica) -> None:
+def test_self_referencing_table_reply_is_cut_off(replica: Replica) -> None:
     reply = replica.eval("local t = {} t[1] = t return t")
     while isinstance(reply, list):
         [reply] = reply

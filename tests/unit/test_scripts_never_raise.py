@@ -1,4 +1,4 @@
-"""No script raises anything out of apply, under any entry version: the worst outcome is an error reply."""
+"""No script makes apply raise an exception, in any entry version. The worst outcome is an error reply."""
 
 from __future__ import annotations
 

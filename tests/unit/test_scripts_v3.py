@@ -1,4 +1,6 @@
-"""Entries below cluster version 4 run scripts exactly as release 412f4ba did, and what they loaded works afterwards."""
+"""Entries below cluster version 4 run scripts exactly as release 412f4ba did, and their scripts still work after the
+upgrade.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ def test_entries_replay_to_the_recorded_replies_and_state(monkeypatch: pytest.Mo
     monkeypatch.setattr(engine, "LIMITS", engine.Limits(**case.get("limits", {})))
     machine = StateMachine()
     assert replay(case, machine) == (case["replies"], case["digest"])
-    assert not any(part.packed() for part in machine.parts.values())  # the release could not read it
+    assert not any(part.packed() for part in machine.parts.values())  # the old release could not read such a snapshot
 
 
 def library(name: str, *functions: str) -> str:

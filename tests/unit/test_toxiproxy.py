@@ -1,4 +1,4 @@
-"""Our toxiproxy as its clients see it: a real process, toxiproxy-python, and bytes that are measured on real sockets."""
+"""Tests raftkv's toxiproxy as a real process, through toxiproxy-python and with real sockets."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from raftkv.errors import ConfigError
 LOOPBACK = "127.0.0.1"
 WAIT_S = 20
 QUIET_S = 0.15
-"""For how long nothing arrives where nothing shall."""
+"""How long a test waits to confirm that no data arrives."""
 MIB = 1 << 20
 
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory):
-    """Ours, also where Shopify's is installed."""
+    """The URL of raftkv's toxiproxy, even if Shopify's is installed."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", "")
         process, url = start_server(tmp_path_factory.mktemp("toxiproxy"))
@@ -52,7 +52,7 @@ def server(url):
 
 @pytest.fixture
 def behind():
-    """The server behind the proxies."""
+    """The upstream server of the proxies."""
     with socket.create_server((LOOPBACK, 0)) as listener:
         listener.settimeout(WAIT_S)
         yield listener
@@ -74,7 +74,7 @@ def proxy(server, behind):
 
 @contextlib.contextmanager
 def pair(proxy, behind):
-    """A connection through the proxy, seen from both sides."""
+    """Open a connection through the proxy and yield its client and server sockets."""
     with dial(proxy.listen) as client:
         accepted, _ = behind.accept()
         with accepted:
@@ -83,7 +83,7 @@ def pair(proxy, behind):
 
 
 def read(end, count=None):
-    """What arrives, up to ``count`` bytes or to the end of the connection."""
+    """Read until ``count`` bytes have arrived or the connection is closed."""
     parts = []
     while (count is None or count > sum(map(len, parts))) and (data := end.recv(MIB)):
         parts.append(data)
@@ -105,7 +105,7 @@ def seconds(action):
 
 
 # ------------------------------------------------------------------ proxies
-def test_a_proxy_lives_as_its_client_says(server, behind, proxy):
+def test_proxy_lifecycle(server, behind, proxy):
     assert json.loads(server.version())["version"].startswith("2.")
     assert (proxy.name, proxy.upstream, proxy.enabled) == ("db", address(behind), True)
     with pair(proxy, behind) as (client, accepted):
@@ -129,7 +129,7 @@ def test_a_proxy_lives_as_its_client_says(server, behind, proxy):
         dial(proxy.listen)
 
 
-def test_populate_leaves_what_is_the_same_and_replaces_the_rest(server, behind, proxy):
+def test_populate_keeps_unchanged_proxies_and_replaces_the_rest(server, behind, proxy):
     same = {"name": "db", "listen": proxy.listen, "upstream": proxy.upstream}
     new = {"name": "new", "listen": f"{LOOPBACK}:0", "upstream": proxy.upstream, "enabled": False}
     with pair(proxy, behind) as (client, accepted):
@@ -171,7 +171,7 @@ def test_an_update_moves_a_proxy_and_keeps_its_toxics(server, behind, proxy):
         ("/populate", [{"name": "x", "upstream": "a:1"}, {"name": "y"}], InvalidToxic, "upstream at proxy 2"),
     ],
 )
-def test_a_wrong_request_is_told_why(proxy, path, body, error, says):
+def test_invalid_request_gets_an_explanatory_error(proxy, path, body, error, says):
     with pytest.raises(error) as caught:
         APIConsumer.post(path, json=body)
     told = json.loads(caught.value.args[0])
@@ -179,14 +179,14 @@ def test_a_wrong_request_is_told_why(proxy, path, body, error, says):
     assert told["status"] == {InvalidToxic: 400, NotFound: 404, ProxyExists: 409}[error]
 
 
-def test_bodies_are_read_as_go_reads_them(proxy):
+def test_bodies_are_decoded_like_go_json(proxy):
     body = {"Type": "latency", "name": None, "STREAM": "UpStream", "Attributes": {"Latency": 7, "jitter": None}}
     made = APIConsumer.post("/proxies/db/toxics", json=body).json()
     assert (made["name"], made["stream"]) == ("latency_UpStream", "upstream")
     assert made["attributes"] == {"latency": 7, "jitter": 0}
 
 
-def test_a_taken_port_is_told_and_browsers_are_refused(proxy):
+def test_port_conflict_is_reported_and_browsers_are_rejected(proxy):
     answer = APIConsumer.post("/proxies", json={"name": "x", "upstream": "a:1", "listen": proxy.listen})
     assert answer.status_code == 500
     assert f"x cannot listen on {proxy.listen}" in answer.json()["error"]
@@ -194,7 +194,7 @@ def test_a_taken_port_is_told_and_browsers_are_refused(proxy):
 
 
 # ------------------------------------------------------------------ toxics
-def test_latency_is_that_of_the_direction_and_can_change(proxy, behind):
+def test_latency_applies_to_one_direction_and_can_be_updated(proxy, behind):
     with pair(proxy, behind) as (client, accepted):
         proxy.add_toxic(type="latency", stream="upstream", attributes={"latency": 150, "jitter": 50})
         assert seconds(lambda: (client.sendall(b"a"), read(accepted, 1))) > 0.09
@@ -225,7 +225,7 @@ def test_slow_close(proxy, behind):
         assert seconds(lambda: (accepted.close(), read(client))) > 0.19
 
 
-def test_timeout_swallows_then_closes(proxy, behind):
+def test_timeout_drops_data_then_closes(proxy, behind):
     proxy.add_toxic(type="timeout", stream="upstream", attributes={"timeout": 200})
     began = time.monotonic()
     with pair(proxy, behind) as (client, accepted):
@@ -234,7 +234,7 @@ def test_timeout_swallows_then_closes(proxy, behind):
     assert time.monotonic() - began > 0.19
 
 
-def test_a_timeout_without_end_closes_when_it_is_removed(proxy, behind):
+def test_zero_timeout_closes_the_connection_when_removed(proxy, behind):
     with pair(proxy, behind) as (client, accepted):
         proxy.add_toxic(type="timeout", stream="upstream", attributes={"timeout": 0})
         client.sendall(b"lost")
@@ -265,7 +265,7 @@ def test_slicer(proxy, behind):
         assert 2 <= len(pieces) <= 7
 
 
-def test_limit_data_passes_what_it_allows_through_the_toxics_behind_it(proxy, behind):
+def test_limit_data_delivers_the_allowed_bytes_through_later_toxics(proxy, behind):
     proxy.add_toxic(type="limit_data", attributes={"bytes": 1000})
     proxy.add_toxic(type="latency", attributes={"latency": 50})
     with pair(proxy, behind) as (client, accepted):
@@ -276,7 +276,7 @@ def test_limit_data_passes_what_it_allows_through_the_toxics_behind_it(proxy, be
         assert read(accepted) == b""
 
 
-def test_toxicity_strikes_some_connections_and_the_same_ones_again(server, behind):
+def test_toxicity_selects_connections_reproducibly(server, behind):
     def struck():
         proxy = server.create(address(behind), "db")
         proxy.add_toxic(type="limit_data", toxicity=0.5, attributes={"bytes": 1})
@@ -294,8 +294,8 @@ def test_toxicity_strikes_some_connections_and_the_same_ones_again(server, behin
     assert struck() == first
 
 
-# ------------------------------------------------------------------ a stream stays whole
-def test_no_byte_is_lost_or_moved_while_toxics_come_and_go(proxy, behind):
+# ------------------------------------------------------------------ stream integrity
+def test_no_byte_is_lost_or_reordered_while_toxics_change(proxy, behind):
     blocks, changed = Random(1), threading.Event()
     sent, heard = hashlib.sha256(), hashlib.sha256()
 
@@ -328,7 +328,7 @@ def test_no_byte_is_lost_or_moved_while_toxics_come_and_go(proxy, behind):
 
 
 @pytest.mark.parametrize("toxic", [None, {"type": "latency", "stream": "upstream", "attributes": {"latency": 1}}])
-def test_a_reader_that_stands_still_stops_its_sender(proxy, behind, toxic):
+def test_stalled_reader_blocks_its_sender(proxy, behind, toxic):
     if toxic:
         proxy.add_toxic(**toxic)
     with pair(proxy, behind) as (client, accepted):
@@ -347,14 +347,14 @@ def test_a_file_of_proxies_is_read_or_refused(tmp_path):
     with pytest.raises(ConfigError, match=r"cannot read .*proxies\.json: No such file"):
         run(LOOPBACK, 0, file, 1)
     file.write_text('{"name": "db"}')
-    with pytest.raises(ConfigError, match=r"no JSON list of proxies, as \[\{.*Expected `array`, got `object`"):
+    with pytest.raises(ConfigError, match=r"not a JSON list of proxies, such as \[\{.*Expected `array`, got `object`"):
         run(LOOPBACK, 0, file, 1)
     file.write_text('[{"name": "db"}]')
     with pytest.raises(ConfigError, match="missing required field: upstream at proxy 1"):
         run(LOOPBACK, 0, file, 1)
 
 
-def test_a_taken_port_of_the_api_is_told(behind):
+def test_api_port_conflict_is_reported(behind):
     with pytest.raises(ConfigError, match=r"cannot listen on .*another --port"):
         run(LOOPBACK, behind.getsockname()[1], None, 1)
 
@@ -362,13 +362,13 @@ def test_a_taken_port_of_the_api_is_told(behind):
 # ------------------------------------------------------------------ the mesh
 @pytest.fixture
 def mesh(url, behind):
-    """Three members, all of which are ``behind``."""
+    """A mesh of three members that all point to the same upstream server."""
     mesh = Mesh(url, dict.fromkeys(("n1", "n2", "n3"), address(behind)), {"n1": address(behind)})
     yield mesh
     mesh.close()
 
 
-def test_a_mesh_has_a_way_for_each_direction(url, mesh, server, behind):
+def test_mesh_has_a_proxy_for_each_direction(url, mesh, server, behind):
     ways = ["n1-to-n2", "n1-to-n3", "n2-to-n1", "n2-to-n3", "n3-to-n1", "n3-to-n2", "clients-to-n1"]
     proxies = server.proxies()
     assert sorted(proxies) == sorted(ways)
@@ -383,7 +383,7 @@ def test_a_mesh_has_a_way_for_each_direction(url, mesh, server, behind):
     assert server.proxies() == {}
 
 
-def test_faults_of_a_mesh_add_up_until_it_heals(mesh, server, behind):
+def test_mesh_faults_accumulate_until_healed(mesh, server, behind):
     way = server.get_proxy("n1-to-n2")
     mesh.slow("n1", "n2", 1)
     mesh.slow("n1", "n2", 100, 10)
@@ -403,9 +403,9 @@ def test_faults_of_a_mesh_add_up_until_it_heals(mesh, server, behind):
     dial(mesh.clients["n1"]).close()
 
 
-def test_a_mesh_without_a_server_says_so(behind):
+def test_mesh_without_a_server_raises_an_error(behind):
     with socket.socket() as deaf:
-        deaf.bind((LOOPBACK, 0))  # nobody else can listen there
+        deaf.bind((LOOPBACK, 0))  # bound but not listening, so connections are refused
         with pytest.raises(ConfigError, match="no toxiproxy answers"):
             Mesh(f"http://{address(deaf)}", dict.fromkeys(("n1", "n2"), address(behind)), {})
 
