@@ -1,1 +1,1 @@
-"""The data: databases of typed values, expiry, digest. Pure: no clock, no randomness, no I/O."""
+"""The in-memory data model: databases of typed values, expiry and digests. It uses no clock, randomness or I/O."""

@@ -1,4 +1,4 @@
-"""Consumer groups of a stream: how far each has read, and what its consumers have been given and did not acknowledge."""
+"""Stream consumer groups: each group's read position, its consumers and its pending entries list (PEL)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkv.store.id_rows import FIRST, ID_BYTES, IdRows
 from raftkv.store.parts import damaged, pack_parts, unpack_parts
 
 _PENDING: Final = Struct(">QQI")
-"""Behind the id of a pending entry: when it was delivered, how often, the number of the consumer."""
+"""The data after the ID in a PEL row: delivery time, delivery count and consumer number."""
 _PENDING_BYTES: Final = ID_BYTES + _PENDING.size
 _GROUP: Final = Struct(">16sQ")
 """The last id that was delivered, and how many entries were read. Commands set that count to at most 2**63 - 1 and
@@ -18,12 +18,12 @@ reads add to it, so it needs all 64 bits; UNKNOWN is stored as 2**64 - 1."""
 _U64: Final = 1 << 64
 _CONSUMER_NUMBERS: Final = 1 << 32
 _CONSUMER: Final = Struct(">IQ")
-"""Its number, and when it was seen."""
+"""A consumer's number and last-seen time."""
 _GROUP_BYTES: Final = 700
 _CONSUMER_BYTES: Final = 500
-"""Objects around the rows, on a 64-bit machine."""
+"""The object overhead of a consumer on a 64-bit machine, excluding its rows. _GROUP_BYTES is the same for a group."""
 UNKNOWN: Final = -1
-"""How many entries were read, where that cannot be told."""
+"""The value of a group's entries-read counter when it cannot be determined."""
 
 
 class Pending(NamedTuple):
@@ -36,28 +36,28 @@ class Pending(NamedTuple):
 
 
 class Consumer:
-    """A reader in a group."""
+    """A consumer in a consumer group."""
 
     __slots__ = ("name", "number", "pending", "seen_ms")
 
     def __init__(self, name: bytes, number: int, seen_ms: int, pending: bytes = b"") -> None:
         self.name = name
         self.number = number
-        """Stands for it in the group's rows."""
+        """The number that identifies the consumer in the group's PEL rows."""
         self.seen_ms = seen_ms
         self.pending = IdRows(ID_BYTES, pending)
-        """Ids that it was given."""
+        """The IDs of the entries that are pending for this consumer."""
 
 
 class Group:
-    """A consumer group."""
+    """A consumer group, with its last delivered ID, consumers and pending entries."""
 
     __slots__ = ("_by_number", "_pending", "consumers", "last_id", "read")
 
     def __init__(self, last_id: bytes, read: int, pending: bytes = b"") -> None:
         self.last_id = last_id
         self.read = read
-        """How many entries of the stream come up to that one, or UNKNOWN."""
+        """The number of stream entries up to and including ``last_id``, or UNKNOWN."""
         self.consumers: dict[bytes, Consumer] = {}
         self._by_number: dict[int, Consumer] = {}
         self._pending = IdRows(_PENDING_BYTES, pending)
@@ -67,7 +67,7 @@ class Group:
 
     # ------------------------------------------------------------ consumers
     def consumer(self, name: bytes, now_ms: int) -> Consumer:
-        """The consumer of that name, which is seen now; made if there is none."""
+        """Return the named consumer, creating it if needed, and set its last-seen time to ``now_ms``."""
         found = self.consumers.get(name)
         if found is None:
             return self._add(Consumer(name, self._free_number(), now_ms))
@@ -75,7 +75,7 @@ class Group:
         return found
 
     def _free_number(self) -> int:
-        """The number after the newest consumer's. It wraps around, because rows store it in 32 bits."""
+        """Return the next unused consumer number. Numbers wrap around, because rows store them in 32 bits."""
         number = (next(reversed(self._by_number), -1) + 1) % _CONSUMER_NUMBERS
         while number in self._by_number:
             number = (number + 1) % _CONSUMER_NUMBERS
@@ -86,11 +86,11 @@ class Group:
         return consumer
 
     def in_order(self) -> list[Consumer]:
-        """All consumers, by name."""
+        """Return all consumers, sorted by name."""
         return [self.consumers[name] for name in sorted(self.consumers)]
 
     def drop(self, name: bytes) -> int:
-        """Remove a consumer with all that is pending for it; how much that was."""
+        """Remove a consumer and its pending entries. Return the number of those entries."""
         gone = self.consumers.pop(name, None)
         if gone is None:
             return 0
@@ -104,11 +104,11 @@ class Group:
         return len(self._pending)
 
     def edges(self) -> tuple[bytes, bytes] | None:
-        """The first and the last pending id."""
+        """Return the first and last pending IDs, or None if nothing is pending."""
         return self._pending.edges()
 
     def find(self, entry_id: bytes) -> Pending | None:
-        """What is known of a pending entry."""
+        """Return the pending entry with this ID, or None."""
         rest = self._pending.get(entry_id)
         return None if rest is None else self._explained(entry_id, rest)
 
@@ -117,7 +117,9 @@ class Group:
         return Pending(entry_id, self._by_number[number], delivered_ms, times)
 
     def pending(self, start: bytes = FIRST, consumer: Consumer | None = None) -> Iterator[Pending]:
-        """From the id ``start`` on, of all or of one consumer. Nothing must change meanwhile."""
+        """Yield the pending entries from ID ``start`` on, optionally of one consumer. The group must not change
+        meanwhile.
+        """
         if consumer is None:
             for row in self._pending.rows(start):
                 yield self._explained(row[:ID_BYTES], row[ID_BYTES:])
@@ -128,7 +130,7 @@ class Group:
             yield found
 
     def deliver(self, entry_id: bytes, consumer: Consumer, delivered_ms: int, times: int) -> None:
-        """An entry is pending for ``consumer``, and for nobody else."""
+        """Mark an entry as pending for ``consumer``, taking it from any previous owner."""
         before = self._pending.get(entry_id)
         if before is not None:
             number = _PENDING.unpack(before)[2]
@@ -139,7 +141,7 @@ class Group:
         self._pending.put(entry_id, _PENDING.pack(delivered_ms, times, consumer.number))
 
     def acknowledge(self, entry_id: bytes) -> bool:
-        """The entry is done; False if it was not pending."""
+        """Remove an entry from the PEL. Return False if it was not pending."""
         found = self.find(entry_id)
         if found is None:
             return False
@@ -147,13 +149,13 @@ class Group:
         return self._pending.remove(entry_id)
 
     def memory(self) -> int:
-        """About how many bytes it takes."""
+        """Return the approximate size of the group in bytes."""
         consumers = sum([_CONSUMER_BYTES + len(one.name) for one in self.consumers.values()])
         return _GROUP_BYTES + consumers + (_PENDING_BYTES + ID_BYTES) * len(self)
 
     # ------------------------------------------------------------ snapshots
     def pack(self) -> bytes:
-        """All of it."""
+        """Serialize the group for a snapshot."""
         parts = [_GROUP.pack(self.last_id, self.read % _U64), self._pending.packed()]
         for one in self.consumers.values():
             parts += (one.name, _CONSUMER.pack(one.number, one.seen_ms), one.pending.packed())
@@ -161,7 +163,7 @@ class Group:
 
     @classmethod
     def unpack(cls, raw: bytes) -> Group:
-        """Raises InvariantError or struct.error when it is damaged."""
+        """Deserialize the output of :meth:`pack`. Raises InvariantError or struct.error if the data is corrupt."""
         (head, pending, *rest), _ = unpack_parts(raw)
         last_id, read = _GROUP.unpack(head)
         made = cls(last_id, UNKNOWN if read == UNKNOWN % _U64 else read, pending)
@@ -169,5 +171,5 @@ class Group:
             number, seen_ms = _CONSUMER.unpack(numbers)
             made._add(Consumer(name, number, seen_ms, ids))
         if sum(len(one.pending) for one in made.consumers.values()) != len(made):
-            raise damaged("a consumer group has pending entries of nobody")
+            raise damaged("a consumer group has pending entries that belong to no consumer")
         return made

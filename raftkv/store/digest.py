@@ -1,16 +1,16 @@
-"""A canonical digest of the state, cached per slot.
+"""A canonical digest of the state, cached per hash slot.
 
-Two replicas that applied the same entries have the same digest; equal digests mean (but for a collision of
-64 bits in a slot) equal data: keys, types, values and expiry of every database, expired keys that are not yet
-removed included. Canonical means that it does not depend on how the state came to be: keys, fields of a hash and
-members of a set are sorted, members of a sorted set stand by (score, member), elements of a list by position.
+Two replicas that applied the same entries have the same digest. Barring a 64-bit collision within a slot, equal digests
+mean equal keys, types, values and expiry times in every database, including expired keys that are not yet removed. The
+digest does not depend on how the state was reached: keys, hash fields and set members are sorted, sorted sets are
+ordered by (score, member), and lists by position.
 
-Cost: only slots that changed since the last call are hashed again, about half a microsecond a key of 64 bytes.
-:func:`scan` and :meth:`StateDigest.window` compute from the data and ignore the cache: they find memory that changed
-without a command, and a command that forgot :meth:`Database.touch`.
+Only slots that changed since the last call are rehashed, at about half a microsecond per 64-byte key. :func:`scan` and
+:meth:`StateDigest.window` ignore the cache, so they detect memory corruption and commands that forgot to call
+:meth:`Database.touch`.
 
-A value that cannot be digested (:class:`raftkv.errors.BadValue`) counts by its key alone. Only :func:`digest_of` and
-:func:`slot_digest` raise for it.
+A value that cannot be digested (:class:`raftkv.errors.BadValue`) contributes only its key. Only :func:`digest_of` and
+:func:`slot_digest` raise for such a value.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from raftkv.store.kinds import kind_of
 from raftkv.store.slots import SLOTS
 
 _LONG_BYTES: Final = 64 * 1024
-"""A string of this length or longer is hashed by itself, so that a slot's bytes are not joined into a huge copy."""
+"""Strings of at least this length are hashed separately, to avoid concatenating a slot into one huge copy."""
 
 
 # ------------------------------------------------------------------ one value
 def _digest_parts(parts: list[bytes]) -> bytes:
-    """Digest of a row of byte strings: their number and lengths are hashed too, so no two rows look alike."""
+    """Hash a list of byte strings. The lengths are hashed too, so that different lists never yield the same input."""
     lengths = struct.pack(f"<{len(parts)}Q", *map(len, parts))
     return xxh3_128_digest(lengths + b"".join(parts))
 
@@ -46,7 +46,7 @@ _LONG_STRING: Final = 5
 
 
 def _kind_and_payload(value: Any) -> tuple[int, bytes]:
-    """(number of the kind, the string itself or 16 bytes that stand for the value)."""
+    """Return a type number and a payload, which is a short string itself or a 16-byte digest of any other value."""
     if type(value) is bytes:
         return (0, value) if len(value) < _LONG_BYTES else (_LONG_STRING, xxh3_128_digest(value))
     kind = kind_of(value)
@@ -55,17 +55,19 @@ def _kind_and_payload(value: Any) -> tuple[int, bytes]:
 
 # ------------------------------------------------------------------ one slot
 def slot_digest(database: Database, slot: int) -> int:
-    """64 bits that stand for all keys of ``slot``; 0 for an empty slot."""
+    """Return the 64-bit digest of all keys in ``slot``, or 0 for an empty slot."""
     return _bucket_digest(database, database.bucket(slot))
 
 
 def _tolerant_digest(database: Database, bucket: dict[bytes, Any], failed: dict[bytes, Exception] | None = None) -> int:
-    """The digest of a slot's keys. Those whose value raises count by name, and are added to ``failed``."""
+    """Return the digest of a slot's keys. A key whose value raises contributes only its name and is added to
+    ``failed``.
+    """
     try:
         return _bucket_digest(database, bucket)
     except MemoryError:
-        raise  # not the value's fault, and not the same on every replica
-    except Exception as error:  # noqa: BLE001 -- a bug made the value, so it may raise anything
+        raise  # not caused by the value, and not reproducible on other replicas
+    except Exception as error:  # noqa: BLE001 -- a value corrupted by a bug may raise anything
         if len(bucket) > 1:
             each = (_tolerant_digest(database, {key: bucket[key]}, failed) for key in sorted(bucket))
             return xxh3_64_intdigest(_little_endian(array("Q", each)))
@@ -100,7 +102,7 @@ def _expiry_bytes(database: Database, keys: list[bytes]) -> bytes:
 
 # ------------------------------------------------------------------ the state
 def _beside_keys(keyspace: Keyspace) -> bytes:
-    """Stands for scripts, functions and the definitions of indexes; empty while there are none."""
+    """Return a digest of the scripts, functions and index definitions, or empty bytes if there are none."""
     found = keyspace.library.digest()
     for index, database in enumerate(keyspace.databases if keyspace.has_documents else ()):
         if database.collections is not None:
@@ -109,15 +111,17 @@ def _beside_keys(keyspace: Keyspace) -> bytes:
 
 
 class StateDigest:
-    """The digest of one keyspace. One at a time: it consumes :meth:`Database.take_dirty`."""
+    """The incremental digest of a keyspace. Use only one per keyspace, because it consumes
+    :meth:`Database.take_dirty`.
+    """
 
     def __init__(self, keyspace: Keyspace) -> None:
-        """Hashes nothing yet: a snapshot that was just loaded would stand still for it."""
+        """Start with an empty cache. Hashing here would stall a node that has just loaded a snapshot."""
         self._keyspace = keyspace
         self._slots: list[array[int] | None] = [None] * len(keyspace.databases)
 
     def full(self) -> str:
-        """32 hex digits that stand for the whole state; brings the cache up to date."""
+        """Update the cache and return the digest of the whole state as 32 hex digits."""
         parts: list[bytes] = []
         for index, database in enumerate(self._keyspace.databases):
             dirty = database.take_dirty()
@@ -126,7 +130,7 @@ class StateDigest:
                 self._slots[index] = None
                 continue
             if cached is None:
-                # A database that was empty has no digest of any slot worth keeping.
+                # The database was empty before, so there are no cached slot digests to reuse.
                 self._slots[index] = cached = array("Q", bytes(8 * SLOTS))
                 dirty = list(database.used_slots())
             for slot in dirty:
@@ -135,9 +139,9 @@ class StateDigest:
         return xxh3_128_hexdigest(b"".join([*parts, _beside_keys(self._keyspace)]))
 
     def window(self, start: int, count: int) -> bytes:
-        """16 bytes that stand for slots ``start .. start+count-1`` of all databases, computed from the data.
+        """Return a 16-byte digest of slots ``start .. start+count-1`` in all databases, bypassing the cache.
 
-        Slots wrap around, so a scrubber may just go on counting.
+        Slot numbers wrap around, so a scrubber can simply keep counting.
         """
         slots = [(start + offset) % SLOTS for offset in range(min(count, SLOTS))]
         parts: list[bytes] = []
@@ -150,14 +154,14 @@ class StateDigest:
 
 
 def joined(windows: Iterable[bytes]) -> bytes:
-    """16 bytes that stand for several of :meth:`StateDigest.window`, in their order."""
+    """Combine several :meth:`StateDigest.window` digests, in order, into one 16-byte digest."""
     return xxh3_128_digest(b"".join(windows))
 
 
 def scan(keyspace: Keyspace, bad: list[BadValue]) -> bytes:
-    """16 bytes that stand for all keys, computed from the data. Values that cannot be digested are added to ``bad``.
+    """Return a 16-byte digest of all keys, bypassing the cache. Values that cannot be digested are added to ``bad``.
 
-    Meant for a forked child: it leaves the pages of strings shared with the parent.
+    This is meant for a forked child: it avoids copy-on-write of the pages that hold strings.
     """
     parts = [_beside_keys(keyspace)]
     for index, database in enumerate(keyspace.databases):
@@ -179,7 +183,7 @@ def _little_endian(numbers: array[int]) -> bytes:
 
 
 def digest_of(keyspace: Keyspace) -> str:
-    """What :meth:`StateDigest.full` of an up-to-date digest answers, computed from the data alone."""
+    """Compute the same digest as :meth:`StateDigest.full` from the data alone, without a cache."""
     parts: list[bytes] = []
     for index, database in enumerate(keyspace.databases):
         if database.size:

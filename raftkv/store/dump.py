@@ -1,23 +1,23 @@
-"""The whole keyspace as a stream of bytes, for snapshots.
+"""The snapshot format of the keyspace: serializes all keys to a byte stream and loads them back.
 
-The stream is a row of frames: length (u32), xxh3-64 of the body (u64), body; all numbers little-endian. The first
-byte of a body says what it is:
+The stream is a sequence of frames: length (u64), xxh3-64 of the body (u64), body. All numbers are little-endian. The
+first byte of a body gives the frame type:
 
 =====  =======  ==================================================================================================
 ``H``  header   magic ``raftkv``, version (u16), ``now_ms`` (i64)
-``I``  index    database (u8), then collection, prefix and path of an index over documents, as a row of strings
-``K``  keys     database (u8), then rows of a table in columns: slots and keys in each, kinds, lengths of keys and
-                values, keys, values (below)
-``X``  expiry   database (u8), count (u32), lengths of keys (u32 each), times in ms (i64 each), keys
-``E``  end      number of keys (u64) and of expiries (u64) in all; nothing may follow
+``I``  index    database (u8), then the collection, prefix and path of a JSON index as a packed list of strings
+``K``  keys     database (u8), then a table stored by column: slots, key counts per slot, value types, key lengths,
+                value lengths, keys, values
+``X``  expiry   database (u8), count (u32), key lengths (u32 each), times in ms (i64 each), keys
+``E``  end      total number of keys (u64) and of expiry times (u64); nothing may follow
 =====  =======  ==================================================================================================
 
-Columns, not records, because Python loads a million keys in a second only if :mod:`struct` and slices do the work in
-bulk. Insertion order of keys, fields and members is kept: it decides replies, and replicas that load a snapshot must
-answer as those that did not. Chunks that :func:`dump` yields have no meaning of their own; :func:`load` takes any cut.
+The layout is columnar because Python can load a million keys per second only if :mod:`struct` and slicing work in bulk.
+The insertion order of keys, fields and members is preserved: it affects replies, and a replica that loaded a snapshot
+must reply like one that did not. Chunk boundaries have no meaning, and :func:`load` accepts any split of the stream.
 
-Caveat: the keyspace must not change between the first and the last chunk (dump in a forked child, or do not yield
-to the event loop).
+Caveat: the keyspace must not change between the first and the last chunk. Dump in a forked child, or do not yield to
+the event loop.
 """
 
 from __future__ import annotations
@@ -42,29 +42,37 @@ from raftkv.store.kinds import BY_NUMBER, kind_of
 from raftkv.store.parts import cut, damaged, pack_parts, unpack_parts
 
 VERSION: Final = 3
-"""2 is written where there may be streams, 3 where there may be documents: older programs do not know them."""
+"""The newest format version. A dump uses 3 only if it may hold documents, and 2 if it may hold streams, so that older
+releases can read other dumps.
+"""
 CHUNK_BYTES: Final = 256 * 1024
-"""About how long a chunk is; none is longer than twice that."""
+"""The target size of a chunk. No chunk exceeds twice this size."""
 
 _MAGIC: Final = b"raftkv"
 _FRAME: Final = struct.Struct("<QQ")
 _HEADER: Final = struct.Struct("<c6sHq")
 _KEYS: Final = struct.Struct("<cBIIB")
-"""``K``, database, slots, keys, whether kinds follow (else all values are strings)."""
+"""The header of a keys frame: ``K``, database, slot count, key count, and whether a type column follows (if not, all
+values are strings).
+"""
 _EXPIRY: Final = struct.Struct("<cBI")
 _END: Final = struct.Struct("<cQQ")
 _FRAME_BODY_MAX: Final = 1 << 40
-"""A longer declaration is damage."""
+"""The largest valid frame length. A larger length indicates corruption."""
 _BLOCK_KEYS_MAX: Final = 2 * 1024
-"""Keys in a frame, so that tables of small values are bounded too: one is loaded in a few milliseconds."""
+"""The maximum number of keys per frame, so that a frame of small values also loads within a few milliseconds."""
 _MARSHAL_VERSION: Final = 2
 _COPY_BYTES_MAX: Final = 16 * 1024 * 1024
-"""A larger slot has few, large values, and few of their pages are touched."""
+"""The largest slot that is copied through marshal. A larger slot has a few large values, so reading it dirties few
+pages.
+"""
 
 
 # ------------------------------------------------------------------ dump
 def dump(keyspace: Keyspace) -> Iterator[bytes]:
-    """The stream, in chunks of about CHUNK_BYTES. Raises BadValuesError, which names the keys that cannot be written."""
+    """Yield the serialized keyspace in chunks of about CHUNK_BYTES. Raises BadValuesError naming any unserializable
+    keys.
+    """
     try:
         yield from _chunks(keyspace)
     except MemoryError:
@@ -77,7 +85,7 @@ def dump(keyspace: Keyspace) -> Iterator[bytes]:
 
 
 def _bad_values(keyspace: Keyspace) -> Iterator[BadValue]:
-    """Tries key by key what the dump does in bulk."""
+    """Serialize the keys one at a time, and yield those that fail."""
     for index, database in enumerate(keyspace.databases):
         for key, value in database.items() if database.size else ():
             try:
@@ -86,7 +94,7 @@ def _bad_values(keyspace: Keyspace) -> Iterator[BadValue]:
                 struct.pack("<q", database.expiries.get(key, 0))
             except MemoryError:
                 raise
-            except Exception as error:  # noqa: BLE001 -- a bug made the value, so it may raise anything
+            except Exception as error:  # noqa: BLE001 -- a value corrupted by a bug may raise anything
                 yield BadValue.of(index, key, error)
 
 
@@ -128,7 +136,7 @@ def _bodies(keyspace: Keyspace) -> Iterator[bytes]:
 
 
 class _Block:
-    """Rows of one ``K`` frame, in columns."""
+    """Accumulates the columns of one ``K`` frame."""
 
     def __init__(self, index: int) -> None:
         self._index = index
@@ -141,7 +149,7 @@ class _Block:
         self._size = 0
 
     def add(self, slot: int, keys: list[bytes], values: list[Any]) -> None:
-        """Rows of one slot."""
+        """Append keys and values that belong to one slot."""
         if set(map(type, values)) == {bytes}:
             self._kinds += bytes(len(values))
         else:
@@ -160,7 +168,7 @@ class _Block:
 
     @property
     def empty(self) -> bool:
-        """Whether there is no row."""
+        """Whether the frame has no keys yet."""
         return not self._keys
 
     @property
@@ -169,7 +177,7 @@ class _Block:
         return self._size >= CHUNK_BYTES or len(self._keys) >= _BLOCK_KEYS_MAX
 
     def body(self) -> bytes:
-        """The bytes of the frame."""
+        """Serialize the body of the frame."""
         return b"".join((
             _KEYS.pack(b"K", self._index, len(self._slots), len(self._keys), not self._all_strings),
             _little_endian(self._slots),
@@ -196,7 +204,7 @@ def _key_bodies(index: int, database: Database) -> Iterator[bytes]:
         keys, values = list(bucket), list(bucket.values())
         start = 0
         while start < len(keys):
-            # A crowded slot (hash tags, big values) is spread over frames, with about a chunk in each.
+            # A large slot (hash tags, big values) is split across frames of about one chunk each.
             stop = _rows_end(values, start)
             block.add(slot, keys[start:stop], values[start:stop])
             start = stop
@@ -208,11 +216,12 @@ def _key_bodies(index: int, database: Database) -> Iterator[bytes]:
 
 
 def without_references(bucket: dict[bytes, Any]) -> dict[bytes, Any]:
-    """A copy of a slot made without taking a reference to any key or value; the slot itself where that cannot be.
+    """Copy a slot's dict without touching the reference count of any key or value. Return the dict itself if that is
+    impossible.
 
-    In a forked child each reference taken is a write to the object's page, which is copied for it: looking
-    at every key would double the memory. :mod:`marshal` walks dicts of bytes with borrowed references (in
-    the format before references).
+    In a forked child, each reference count update dirties the object's page and triggers copy-on-write, so visiting
+    every key would double memory use. :mod:`marshal` traverses a dict of bytes with borrowed references, in format
+    versions that predate shared references.
     """
     try:
         raw = marshal.dumps(bucket, _MARSHAL_VERSION)
@@ -220,12 +229,14 @@ def without_references(bucket: dict[bytes, Any]) -> dict[bytes, Any]:
         return bucket
     copied: dict[bytes, Any] = bucket
     if len(raw) <= _COPY_BYTES_MAX:
-        copied = marshal.loads(raw)  # noqa: S302 -- our own bytes of a moment ago
+        copied = marshal.loads(raw)  # noqa: S302 -- bytes that this function just produced
     return copied
 
 
 def _rows_end(values: list[Any], start: int) -> int:
-    """Where the rows from ``start`` that fit one frame end; at least one fits. A container counts by its elements."""
+    """Return the end index of the values from ``start`` that fit in one frame, at least one. A container counts by its
+    length.
+    """
     stop = min(len(values), start + _BLOCK_KEYS_MAX)
     sizes = list(map(len, values[start:stop]))
     if sum(sizes) <= CHUNK_BYTES:
@@ -248,11 +259,13 @@ def _expiry_bodies(index: int, database: Database) -> Iterator[bytes]:
 
 
 END_BYTES: Final = _END.size
-"""A stream ends with so many bytes that :func:`ends_with` reads."""
+"""The number of trailing bytes of a dump that :func:`parse_end_frame` needs."""
 
 
 def ends_with(tail: bytes) -> tuple[int, int]:
-    """(keys, expiries) by the last :data:`END_BYTES` bytes of a stream. Raises InvariantError when it is no end."""
+    """Return (key count, expiry count) from the last :data:`END_BYTES` bytes of a dump. Raises InvariantError if they
+    are not an end frame.
+    """
     if len(tail) != _END.size or tail[:1] != b"E":
         raise damaged("it does not end with an end frame")
     _, keys, expiries = _END.unpack(tail)
@@ -262,7 +275,7 @@ def ends_with(tail: bytes) -> tuple[int, int]:
 # ------------------------------------------------------------------ load
 @contextmanager
 def _without_gc() -> Iterator[None]:
-    """Loading makes objects that all stay: looking for garbage among them would double the time."""
+    """Disable the garbage collector. All loaded objects survive, and scanning them would double the load time."""
     enabled = gc.isenabled()
     gc.disable()
     try:
@@ -273,9 +286,9 @@ def _without_gc() -> Iterator[None]:
 
 
 def load(chunks: Iterable[bytes]) -> Keyspace:
-    """The keyspace that :func:`dump` wrote.
+    """Load a keyspace from the output of :func:`dump`.
 
-    Raises InvariantError on damage, on a stream that ends early and on an unknown version.
+    Raises InvariantError if the data is corrupt or truncated, or has an unknown version.
     """
     loading = Loading()
     for chunk in chunks:
@@ -284,14 +297,16 @@ def load(chunks: Iterable[bytes]) -> Keyspace:
 
 
 class Loading:
-    """:func:`load`, piece by piece. Both methods raise InvariantError, after which it is of no use."""
+    """An incremental version of :func:`load`. Both methods may raise InvariantError, after which the loader is
+    unusable.
+    """
 
     def __init__(self) -> None:
         self._loader = _Loader()
         self._buffer = bytearray()
 
     def feed(self, chunk: bytes) -> None:
-        """The next bytes of the stream, cut anywhere. Takes as long as the frames take that they complete."""
+        """Consume the next bytes of the stream, split at any point, and load every frame that they complete."""
         self._buffer += chunk
         if len(self._buffer) < _FRAME.size:
             return
@@ -303,14 +318,14 @@ class Loading:
                     raise damaged(f"a frame does not parse ({error})") from error
 
     def finish(self) -> Keyspace:
-        """The keyspace: the stream has ended."""
+        """Return the loaded keyspace after the last chunk."""
         if self._buffer:
             raise damaged("it ends inside a frame")
         return self._loader.finish()
 
 
 def _frames(buffer: bytearray) -> Iterator[bytes]:
-    """Bodies of the frames at the beginning of ``buffer``, checked; what they took is gone from it at the end."""
+    """Yield the verified bodies of the complete frames in ``buffer``, then remove those frames from the buffer."""
     at = 0
     while len(buffer) - at >= _FRAME.size:
         length, checksum = _FRAME.unpack_from(buffer, at)
@@ -329,7 +344,7 @@ def _frames(buffer: bytearray) -> Iterator[bytes]:
 
 
 class _Loader:
-    """Puts frames together; refuses them in a wrong order."""
+    """Builds a keyspace from frame bodies and rejects frames that are out of order."""
 
     def __init__(self) -> None:
         self._keyspace = Keyspace()
@@ -337,7 +352,7 @@ class _Loader:
         self._begun = self._ended = False
 
     def take(self, body: bytes) -> None:
-        """One frame's body."""
+        """Load the body of one frame."""
         kind = body[:1]
         if self._ended or (kind == b"H") is self._begun:
             raise damaged("frames are out of order")
@@ -355,7 +370,7 @@ class _Loader:
             raise damaged(f"a frame of unknown kind {kind!r}")
 
     def finish(self) -> Keyspace:
-        """The keyspace, complete."""
+        """Return the keyspace. Raises InvariantError if the end frame is missing."""
         if not self._ended:
             raise damaged("it ends before the end frame")
         return self._keyspace

@@ -1,4 +1,4 @@
-"""Libraries of functions in one string: what FUNCTION DUMP answers and FUNCTION RESTORE takes."""
+"""The payload format of FUNCTION DUMP and FUNCTION RESTORE, which holds the source of function libraries."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from raftkv.store.packed import PackedError, lzf
 from raftkv.store.rdb import CRC64, FUNCTION, length
 
 VERSION: Final = 10
-"""Of RDB, since which there are functions."""
+"""The first RDB version that supports functions."""
 VERSION_MAX: Final = 11
 _FOOTER_BYTES: Final = 10
 _LZF: Final = 0xC3
 
 
 def dump_functions(texts: Iterable[bytes]) -> bytes:
-    """What FUNCTION DUMP answers."""
+    """Serialize library sources as a FUNCTION DUMP payload."""
     rows = [part for text in texts for part in (bytes([FUNCTION]), length(len(text)), text)]
     body = b"".join([*rows, VERSION.to_bytes(2, "little")])
     return body + int(CRC64.calc(body)).to_bytes(8, "little")
 
 
 def load_functions(data: bytes) -> list[bytes]:
-    """The libraries' texts. Raises CommandError when these are no bytes of FUNCTION DUMP."""
+    """Return the library sources in a FUNCTION DUMP payload. Raises CommandError if the payload is invalid."""
     body, checksum = data[:-8], data[-8:]
     if (
         len(data) < _FOOTER_BYTES
@@ -58,7 +58,7 @@ def _texts(body: bytes) -> Iterator[bytes]:
 
 
 def _size(body: bytes, at: int) -> tuple[int, int]:
-    """A length, and what follows it."""
+    """Decode the RDB length at ``at``. Return the length and the next offset."""
     first = body[at]
     if first < 0x40:
         return first, at + 1

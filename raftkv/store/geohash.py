@@ -1,11 +1,11 @@
-"""Places on the earth as scores of a sorted set, and which scores are near a place.
+"""Geohash encoding of locations as sorted set scores, and the score ranges to search around a location.
 
-A *cell* is one of ``2**steps`` by ``2**steps`` parts of the map. Its number has the bits of its row and of its column in
-turn, so that whoever is in one cell has scores in one range; with 26 steps the number is the score, which a float holds
-exactly. To search, a cell is chosen that is about as large as what is searched, and its eight neighbours.
+A *cell* is one square of a ``2**steps`` by ``2**steps`` grid over the map. Its number interleaves the bits of its row
+and column, so all members in a cell have scores in one contiguous range. With 26 steps the number is the score itself,
+which a float holds exactly. A search picks a cell about as large as the search area, plus its eight neighbours.
 
-The numbers must be those of Redis bit by bit, and the answers, too, in its order. So each formula here is calculated in the
-order in which Redis calculates it (geohash.c and geohash_helper.c of 7.0).
+Scores, results and result order must match Redis bit for bit, so each formula is evaluated in the same order as in
+Redis 7.0 (geohash.c and geohash_helper.c).
 """
 
 from __future__ import annotations
@@ -18,32 +18,32 @@ from raftkv.store import trigonometry
 
 LONGITUDES: Final = (-180.0, 180.0)
 LATITUDES: Final = (-85.05112878, 85.05112878)
-"""Those of a square map in Mercator's projection."""
+"""The latitude limits of a square Mercator map."""
 STEPS: Final = 26
 RADIUS_M: Final = 6372797.560856
 _HALF_ROUND_M: Final = 20037726.37
 _RADIAN: Final = math.pi / 180.0
 _PARTS: Final = 1 << STEPS
 _DOUBT: Final = 1e-9
-"""Who is by so little inside or outside, relatively, is measured exactly."""
+"""The relative distance from a shape's boundary within which containment is decided with exact math."""
 _NEIGHBOURS: Final = ((0, 0), (1, 0), (-1, 0), (0, 1), (0, -1), (1, 1), (1, -1), (-1, 1), (-1, -1))
-"""(north, east), in the order in which they are searched."""
+"""The (north, east) offsets of a cell and its neighbours, in search order."""
 
 _NOWHERE: Final = (math.nan,) * 4
-"""Borders beyond which nothing is."""
+"""NaN bounds, for which every comparison is false, so that no cell is excluded."""
 
 Function = Callable[[float], float]
 
 
 class Sphere(NamedTuple):
-    """The functions that distances need."""
+    """Computes great-circle distances with a given set of trigonometric functions."""
 
     sin: Function
     cos: Function
     asin: Function
 
     def distance(self, one: tuple[float, float], other: tuple[float, float]) -> float:
-        """Metres between two (longitude, latitude), by the haversine formula."""
+        """Return the distance in metres between two (longitude, latitude) pairs, by the haversine formula."""
         (lon1, lat1), (lon2, lat2) = one, other
         lon1, lat1, lon2, lat2 = lon1 * _RADIAN, lat1 * _RADIAN, lon2 * _RADIAN, lat2 * _RADIAN
         v = self.sin((lon2 - lon1) / 2)
@@ -55,19 +55,19 @@ class Sphere(NamedTuple):
 
 
 QUICK: Final = Sphere(math.sin, math.cos, math.asin)
-"""The last bit depends on the machine: for answers."""
+"""Uses the C library, whose last bit can vary between machines. For replies only."""
 EXACT: Final = Sphere(trigonometry.sin, trigonometry.cos, trigonometry.asin)
-"""For what is stored, which has to be the same on all replicas."""
+"""Uses deterministic trigonometry, for stored results, which must be the same on all replicas."""
 
 
 # ------------------------------------------------------------------ cells
 def _spread(number: int) -> int:
-    """Its bits with a zero in front of each: binary digits, read to base 4."""
+    """Insert a zero before each bit of ``number``, by reading its binary digits in base 4."""
     return int(f"{number:b}", 4)
 
 
 class Cell(NamedTuple):
-    """Rows count from the south, columns from the west."""
+    """A cell of the geohash grid. Rows count from the south and columns from the west."""
 
     steps: int
     row: int
@@ -75,24 +75,27 @@ class Cell(NamedTuple):
 
     @property
     def bits(self) -> int:
-        """Its number."""
+        """The cell's geohash: the interleaved bits of its row and column."""
         return _spread(self.row) | _spread(self.column) << 1
 
     @property
     def scores(self) -> tuple[int, int]:
-        """From where on, and up to where, there are the scores of whoever is in it."""
+        """The half-open range of the scores of members in this cell."""
         shift = 2 * (STEPS - self.steps)
         return self.bits << shift, self.bits + 1 << shift
 
     def neighbour(self, north: int, east: int) -> Cell:
-        """The map is round in both directions. Who stands on its last line is beyond the last cell, and stays there."""
+        """Return an adjacent cell, wrapping around the map in both directions.
+
+        A location on the map's upper edge lies past the last row or column. That coordinate wraps only if it is moved.
+        """
         last = (1 << self.steps) - 1
         row, column = self.row + north & last, self.column + east & last
         return Cell(self.steps, row if north else self.row, column if east else self.column)
 
     @property
     def borders(self) -> tuple[float, float, float, float]:
-        """West, south, east, north."""
+        """The cell's bounds as (west, south, east, north)."""
         parts = 1 << self.steps
         (west, east), (south, north) = LONGITUDES, LATITUDES
         return (
@@ -104,7 +107,7 @@ class Cell(NamedTuple):
 
 
 def cell_at(place: tuple[float, float], steps: int = STEPS, latitudes: tuple[float, float] = LATITUDES) -> Cell:
-    """In which cell a place on the map is."""
+    """Return the cell that contains a location."""
     (longitude, latitude), (west, east), (south, north) = place, LONGITUDES, latitudes
     row = (latitude - south) / (north - south) * (1 << steps)
     column = (longitude - west) / (east - west) * (1 << steps)
@@ -112,7 +115,9 @@ def cell_at(place: tuple[float, float], steps: int = STEPS, latitudes: tuple[flo
 
 
 def place_of(score: float) -> tuple[float, float]:
-    """(longitude, latitude) of the middle of the cell; any number is taken for one, as C would convert it."""
+    """Decode a score into the (longitude, latitude) of its cell's center. Any float is accepted and converted
+    as in C.
+    """
     bits = int(score) & (1 << 64) - 1 if abs(score) < 1 << 64 else 1 << 63
     digits = f"{bits:064b}"
     column, row = int(digits[::2], 2), int(digits[1::2], 2)
@@ -125,17 +130,17 @@ def place_of(score: float) -> tuple[float, float]:
 
 # ------------------------------------------------------------------ searching
 class Shape(NamedTuple):
-    """A circle, or a rectangle whose sides are parallel to the map's, around a place. Lengths are in ``unit`` metres."""
+    """A search area: a circle or an axis-aligned box around a center. Lengths are in units of ``unit`` metres."""
 
     place: tuple[float, float]
     unit: float
     width: float
     height: float
-    """Of a circle both are its radius."""
+    """The height of the box. For a circle, both width and height are the radius."""
     circle: bool
 
     def distance_to(self, place: tuple[float, float], sphere: Sphere) -> float | None:
-        """Metres from the middle, None if it is outside."""
+        """Return a location's distance from the center in metres, or None if it is outside the shape."""
         if self.circle:
             distance = sphere.distance(self.place, place)
             return None if distance > self.width * self.unit else distance
@@ -147,7 +152,9 @@ class Shape(NamedTuple):
         return sphere.distance(self.place, place)
 
     def holds(self, place: tuple[float, float]) -> bool:
-        """Whether a place is inside: the same on every machine, though the quick functions say it nearly always."""
+        """Return whether a location is inside, identically on every machine. Exact math is used only near the
+        boundary.
+        """
         inner, outer = (
             self._replace(width=self.width * scale, height=self.height * scale) for scale in (1 - _DOUBT, 1 + _DOUBT)
         )
@@ -156,7 +163,7 @@ class Shape(NamedTuple):
         return outer.distance_to(place, QUICK) is not None and self.distance_to(place, EXACT) is not None
 
     def _bounds(self, sphere: Sphere) -> tuple[float, float, float, float]:
-        """West, south, east, north of all of it."""
+        """Return the bounding box as (west, south, east, north)."""
         longitude, latitude = self.place
         height, width = (self.unit * (side if self.circle else side / 2) for side in (self.height, self.width))
         up = height / RADIUS_M / _RADIAN
@@ -165,7 +172,7 @@ class Shape(NamedTuple):
         return longitude - across, latitude - up, longitude + across, latitude + up
 
     def _steps(self) -> int:
-        """Of cells that are not much larger, nor smaller, than what is searched."""
+        """Return the grid precision at which a cell is about as large as the shape."""
         width, height = self.width / 2, self.height / 2
         radius = (self.width if self.circle else math.sqrt(width * width + height * height)) * self.unit
         if radius == 0:
@@ -178,7 +185,7 @@ class Shape(NamedTuple):
         return min(max(steps - (latitude > 66) - (latitude > 80), 1), STEPS)
 
     def cells(self, sphere: Sphere) -> Iterator[Cell]:
-        """Those in which whoever is inside can be."""
+        """Yield the cells that may contain locations inside the shape."""
         middle = cell_at(self.place, self._steps())
         west, south, east, north = self._bounds(sphere) if middle.steps > 1 else _NOWHERE
         reach = [middle.neighbour(*way).borders for way in _NEIGHBOURS[1:5]]

@@ -1,17 +1,19 @@
-"""HyperLogLogs: strings of Redis' own form that count different elements in at most 12 KiB.
+"""HyperLogLog sketches in the Redis string format, which estimate the number of distinct elements in at most 12 KiB.
 
-An element's hash chooses one of 16384 registers, which keeps the longest row of zeros that was ever seen there. The string has
-a header of 16 bytes (``HYLL``, the form, three bytes of nothing, the last count) and the registers in one of two forms:
+An element's hash selects one of 16384 registers, which records the longest run of zero bits seen. The string has a
+16-byte header (``HYLL``, the encoding, three unused bytes, the cached count), followed by the registers in one of two
+encodings:
 
-* dense: six bits each, the lowest bits first;
-* sparse: runs of equal registers. ``00nnnnnn``: n+1 zeros; ``01nnnnnn nnnnnnnn``: the same of more; ``1vvvvvnn``: n+1 times
-  v+1. A new one is sparse, and becomes dense as soon as that is too long or too small for it.
+* dense: six bits per register, least significant bits first;
+* sparse: runs of equal registers. ``00nnnnnn`` is n+1 zeros, ``01nnnnnn nnnnnnnn`` is a longer run of zeros, and
+  ``1vvvvvnn`` is n+1 registers of value v+1. A new sketch is sparse. It becomes dense when the string gets too long or
+  a value too large.
 
-Which runs there are depends on the order in which elements came. It is the same as in Redis, byte by byte.
+The run boundaries depend on the order of insertions, and match Redis byte for byte.
 
-The last count is believed if its highest bit is clear. Redis stores it when it is asked; here a question changes nothing.
+The cached count is valid if its highest bit is clear. Redis updates the cache in PFCOUNT; here a read changes nothing.
 
-Counting: O. Ertl, New cardinality estimation algorithms for HyperLogLog sketches (2017), arXiv:1702.01284.
+Estimator: O. Ertl, New cardinality estimation algorithms for HyperLogLog sketches (2017), arXiv:1702.01284.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from raftkv.fast import locate, murmur
 REGISTERS: Final = 1 << 14
 HEADER_BYTES: Final = 16
 SPARSE_BYTES_MAX: Final = 3000
-"""As Redis' hll-sparse-max-bytes."""
+"""The maximum size of the sparse encoding, equal to the default ``hll-sparse-max-bytes`` of Redis."""
 
 _MAGIC: Final = b"HYLL"
 _DENSE, _SPARSE = 0, 1
@@ -38,10 +40,10 @@ _RUN_VALUE_MAX: Final = 32
 _RUN_LENGTH_MAX: Final = 4
 _ZEROS_MAX: Final = 64
 _MERGES: Final = 5
-"""So many runs are looked at after a change, whether they are equal to the next."""
+"""The number of runs that are checked for merging with their successor after a change."""
 _SEED: Final = 0xADC83B19
 _HASH_BITS: Final = 50
-"""That are left when a register is chosen."""
+"""The number of hash bits that remain after selecting a register."""
 _ALPHA: Final = 0.721347520444481703680
 
 _BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
@@ -51,25 +53,25 @@ _HIGH_BITS: Final = int.from_bytes(b"\x80" * REGISTERS, "little")
 
 
 def is_valid(value: bytes) -> bool:
-    """Whether ``value`` looks like one; whether its sparse registers are right turns out when they are read."""
+    """Return whether ``value`` has a valid header and size. Sparse registers are validated only when they are read."""
     if len(value) < HEADER_BYTES or not value.startswith(_MAGIC):
         return False
     return value[_FORM_AT] == _SPARSE or (value[_FORM_AT] == _DENSE and len(value) == _DENSE_BYTES)
 
 
 def is_dense(value: bytes | bytearray) -> bool:
-    """Whether it has that form."""
+    """Return whether a sketch uses the dense encoding."""
     return value[_FORM_AT] == _DENSE
 
 
 def corrupted() -> CommandError:
-    """The registers are not 16384, or cannot be read."""
+    """Return the error for a sketch whose registers cannot be decoded or do not number 16384."""
     return CommandError("Corrupted HLL object detected", code="INVALIDOBJ")
 
 
-# ------------------------------------------------------------------ registers, a byte each
+# ------------------------------------------------------------------ registers, one byte each
 def _unpacked(dense: bytes | bytearray) -> bytes:
-    """Base64 does nothing else than cut six bits after six bits, though from the other end."""
+    """Unpack 6-bit registers into bytes. Base64 does exactly this split, but in the opposite bit order."""
     return b2a_base64(dense[::-1], newline=False)[::-1].translate(_FROM_BASE64)
 
 
@@ -78,7 +80,7 @@ def _packed(registers: bytes) -> bytes:
 
 
 def _run_at(value: bytes | bytearray, at: int) -> tuple[int, int, int]:
-    """Value and length of a run, and how many bytes say so. Raises CommandError when one of them is missing."""
+    """Decode the sparse run at ``at`` into (value, length, encoded size). Raises CommandError if it is truncated."""
     code = value[at]
     if code & 0x80:
         return (code >> 2 & 31) + 1, (code & 3) + 1, 1
@@ -90,7 +92,9 @@ def _run_at(value: bytes | bytearray, at: int) -> tuple[int, int, int]:
 
 
 def runs(value: bytes | bytearray) -> Iterator[tuple[int, int, int]]:
-    """(value, length, bytes) of those in a sparse form, as they stand there. Raises CommandError when one is cut off."""
+    """Yield (value, length, encoded size) for each run of a sparse sketch. Raises CommandError if a run is
+    truncated.
+    """
     at = HEADER_BYTES
     while at < len(value):
         found = _run_at(value, at)
@@ -99,7 +103,7 @@ def runs(value: bytes | bytearray) -> Iterator[tuple[int, int, int]]:
 
 
 def registers_of(value: bytes | bytearray) -> bytes:
-    """Raises CommandError when there are not as many as there must be."""
+    """Decode a sketch into one byte per register. Raises CommandError if the number of registers is wrong."""
     if is_dense(value):
         return _unpacked(value[HEADER_BYTES:])
     found, left = [], REGISTERS
@@ -114,7 +118,7 @@ def registers_of(value: bytes | bytearray) -> bytes:
 
 
 def merged(one: bytes, other: bytes) -> bytes:
-    """The greater of each two registers: all at once, as lanes of one number."""
+    """Return the elementwise maximum of two register arrays, computed at once on the byte lanes of a big integer."""
     mine, theirs = int.from_bytes(one, "little"), int.from_bytes(other, "little")
     not_less = (mine | _HIGH_BITS) - theirs & _HIGH_BITS
     kept = not_less - (not_less >> 7)
@@ -147,20 +151,22 @@ def _tau(x: float) -> float:
 
 
 def estimate(registers: bytes) -> int:
-    """About how many different elements there were."""
+    """Estimate the number of distinct elements from the registers."""
     often = [registers.count(length) for length in range(_HASH_BITS + 2)]
     z = REGISTERS * _tau((REGISTERS - often[-1]) / REGISTERS)
     for number in often[-2:0:-1]:
         z = (z + number) * 0.5
     z += REGISTERS * _sigma(often[0] / REGISTERS)
     if not z:
-        return -(1 << 63)  # nobody has counted so far: what C makes of infinity
+        return -(1 << 63)  # all registers are saturated: this is infinity cast to a C integer
     found = _ALPHA * REGISTERS * REGISTERS / z
     return math.floor(found) + (found - math.floor(found) >= 0.5)
 
 
 def count(value: bytes) -> int:
-    """By the last count, if nothing came since. Raises CommandError when the registers are damaged."""
+    """Return the cached count if it is valid, or else a new estimate. Raises CommandError if the registers
+    are corrupt.
+    """
     if value[_COUNT_AT + 7] & 0x80:
         return estimate(registers_of(value))
     return int.from_bytes(value[_COUNT_AT:HEADER_BYTES], "little")
@@ -168,7 +174,7 @@ def count(value: bytes) -> int:
 
 # ------------------------------------------------------------------ changing
 def _run(value: int, length: int) -> bytes:
-    """Registers that are equal, in the sparse form."""
+    """Encode a run of equal registers in the sparse format."""
     if not length:
         return b""
     if value:
@@ -180,29 +186,29 @@ _EMPTY: Final = (_MAGIC + bytes([_SPARSE])).ljust(HEADER_BYTES, b"\0") + _run(0,
 
 
 class Sketch:
-    """One that is being changed; a new one if there is no ``value``."""
+    """A mutable HyperLogLog, initialized from ``value`` or empty if that is None."""
 
     def __init__(self, value: bytes | None) -> None:
         self._bytes = bytearray(value or _EMPTY)
 
     @property
     def value(self) -> bytes:
-        """The string, with the last count that it had."""
+        """The encoded string, with its cached count unchanged."""
         return bytes(self._bytes)
 
     def finish(self) -> bytes:
-        """The string, whose count is to be made anew."""
+        """Invalidate the cached count and return the encoded string."""
         self._bytes[_COUNT_AT + 7] |= 0x80
         return self.value
 
     def add(self, element: bytes) -> bool:
-        """Whether that changed anything. Raises CommandError when the registers are damaged."""
+        """Add an element and return whether a register changed. Raises CommandError if the registers are corrupt."""
         hashed = murmur(element, _SEED)
         zeros = hashed >> 14 | 1 << _HASH_BITS
         return self._raise(hashed & REGISTERS - 1, (zeros & -zeros).bit_length())
 
     def raise_all(self, registers: bytes) -> None:
-        """Let each register have at least what it has here."""
+        """Raise each register to at least its value in ``registers``."""
         for number, length in enumerate(registers):
             if is_dense(self._bytes):
                 self._bytes[HEADER_BYTES:] = _packed(merged(registers, registers_of(self._bytes)))
@@ -211,13 +217,13 @@ class Sketch:
                 self._raise(number, length)
 
     def become_dense(self) -> None:
-        """Take that form. Raises CommandError when the registers are damaged."""
+        """Convert to the dense encoding. Raises CommandError if the registers are corrupt."""
         if not is_dense(self._bytes):
             self._bytes[HEADER_BYTES:] = _packed(registers_of(self._bytes))
             self._bytes[_FORM_AT] = _DENSE
 
     def _raise(self, register: int, length: int) -> bool:
-        """Whether it had less."""
+        """Raise a register to at least ``length`` and return whether it changed."""
         if not is_dense(self._bytes):
             changed = self._raise_sparse(register, length)
             if changed is not None:
@@ -232,7 +238,9 @@ class Sketch:
         return True
 
     def _raise_sparse(self, register: int, length: int) -> bool | None:
-        """None: nothing was done, because that form cannot say it, or not in so few bytes."""
+        """Raise a register in the sparse encoding. Return None, changing nothing, if the sketch must become dense
+        first.
+        """
         if length > _RUN_VALUE_MAX:
             return None
         data = self._bytes
@@ -250,7 +258,7 @@ class Sketch:
         return True
 
     def _join(self, at: int) -> None:
-        """Make one run of two, from ``at`` on, where their values are equal and it is not too long for one."""
+        """Merge adjacent runs of equal value from offset ``at`` on, where the combined length fits in one run."""
         data = self._bytes
         for _ in range(_MERGES):
             if at >= len(data):

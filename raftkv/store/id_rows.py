@@ -1,6 +1,6 @@
-"""Rows of bytes in the order of the ids with which they begin: what is pending in a consumer group.
+"""A sorted table of fixed-width byte rows keyed by stream ID, used for the pending entries of consumer groups.
 
-They stand in chunks, so that a change moves a few kilobytes at most, and take no more memory than their bytes.
+Rows are packed into chunks, so an update moves at most a few kilobytes and there is no per-row object overhead.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from typing import Final
 
 ID_BYTES: Final = 16
 FIRST: Final = bytes(ID_BYTES)
-"""The lowest id there can be."""
+"""The smallest possible ID."""
 CHUNK_ROWS: Final = 256
 _BEHIND: Final = b"\xff" * (ID_BYTES + 1)
-"""Behind an id: greater than every row that begins with that id, and less than the next one."""
+"""An ID suffix that sorts after every row with that ID and before the next ID."""
 
 
 class IdRows:
-    """Rows of ``width`` bytes, each with an id of its own."""
+    """Rows of ``width`` bytes, each starting with a unique ID, in ID order."""
 
     __slots__ = ("_chunks", "_count", "width")
 
     def __init__(self, width: int, rows: bytes = b"") -> None:
-        """``rows`` are what :meth:`packed` gave."""
+        """Create a table, optionally from the output of :meth:`packed`."""
         self.width = width
         self._count = len(rows) // width
         step = CHUNK_ROWS * width
@@ -33,14 +33,14 @@ class IdRows:
         return self._count
 
     def packed(self) -> bytes:
-        """All rows, one after the other."""
+        """Return all rows concatenated."""
         return b"".join(self._chunks)
 
     def copy(self) -> IdRows:
         return IdRows(self.width, self.packed())
 
     def _place(self, entry_id: bytes) -> tuple[int, int, bool]:
-        """Chunk and offset of the row with this id, and whether there is one; else where it would be."""
+        """Return (chunk number, offset, found) for the row with this ID, or for its insertion point."""
         number = max(bisect_right(self._chunks, entry_id + _BEHIND) - 1, 0)
         chunk, width = self._chunks[number], self.width
         low, high = 0, len(chunk) // width
@@ -56,7 +56,7 @@ class IdRows:
         return number, at, chunk[at : at + ID_BYTES] == entry_id
 
     def get(self, entry_id: bytes) -> bytes | None:
-        """What stands behind the id."""
+        """Return the data that follows the ID in its row, or None if there is no such row."""
         number, at, found = self._place(entry_id)
         return bytes(self._chunks[number][at + ID_BYTES : at + self.width]) if found else None
 
@@ -64,13 +64,13 @@ class IdRows:
         return self._place(entry_id)[2]
 
     def put(self, entry_id: bytes, rest: bytes = b"") -> None:
-        """Add a row, or replace what stands behind its id."""
+        """Insert a row, or replace the data of the row with this ID."""
         number, at, found = self._place(entry_id)
         chunk = self._chunks[number]
         chunk[at : at + self.width * found] = entry_id + rest
         self._count += not found
         if len(chunk) > CHUNK_ROWS * self.width:
-            # Ids mostly grow: a chunk that is filled at its end stays full.
+            # IDs mostly increase, so a chunk that overflows at its end is left full.
             cut = at if at == len(chunk) - self.width else CHUNK_ROWS // 2 * self.width
             self._chunks.insert(number + 1, chunk[cut:])
             self._chunks[number] = chunk[:cut]
@@ -87,7 +87,7 @@ class IdRows:
         return found
 
     def rows(self, start: bytes = FIRST) -> Iterator[bytes]:
-        """From the id ``start`` on. They must not change meanwhile."""
+        """Yield the rows from ID ``start`` on. The table must not change during iteration."""
         number, at, _ = self._place(start)
         while number < len(self._chunks):
             chunk = self._chunks[number]
@@ -96,7 +96,7 @@ class IdRows:
             number, at = number + 1, 0
 
     def edges(self) -> tuple[bytes, bytes] | None:
-        """The first and the last id; None without a row."""
+        """Return the first and last IDs, or None if the table is empty."""
         if not self._count:
             return None
         return bytes(self._chunks[0][:ID_BYTES]), bytes(self._chunks[-1][-self.width :][:ID_BYTES])

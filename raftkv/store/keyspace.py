@@ -1,18 +1,19 @@
-"""Databases of typed values.
+"""The keyspace: numbered databases that map keys to typed values.
 
-A database is 16384 small dicts, one per hash slot, and not one big dict, for four reasons:
+A database is 16384 small dicts, one per hash slot, rather than one large dict, for four reasons:
 
-* a Python dict of a million keys is rebuilt in one go when it grows (a stop of 30 ms and more);
-* SCAN needs a cursor that means the same after any change, on any node: it is the slot number;
-* CLUSTER COUNTKEYSINSLOT and GETKEYSINSLOT are a look-up;
-* the digest of the state is cached per slot, so that only what changed is hashed again.
+* a Python dict of a million keys is rehashed all at once when it grows, a pause of 30 ms or more;
+* SCAN needs a cursor that stays valid after any change and on any node, and the slot number is such a cursor;
+* CLUSTER COUNTKEYSINSLOT and GETKEYSINSLOT need only one lookup;
+* the state digest is cached per slot, so only changed slots are rehashed.
 
-Time: every look-up compares expiry with :attr:`Keyspace.now_ms`, which the state machine sets from the
-stamp of the entry it applies (or of the read it serves). An expired key is invisible at once and removed
-later, inside apply (:mod:`raftkv.machine.expiry`), and so at the same entry on every replica.
-A look-up that finds a deadline over notes it (:attr:`Keyspace.met_ms`): a read may be ahead of the log.
+Every lookup compares the key's deadline with :attr:`Keyspace.now_ms`, which the state machine sets from the timestamp
+of the entry that it applies or the read that it serves. An expired key becomes invisible immediately. It is removed
+later during apply (:mod:`raftkv.machine.expiry`), at the same log entry on every replica. A lookup that finds an
+expired key records the deadline in :attr:`Keyspace.observed_expiry_ms`, because a read's clock may be ahead of the
+log's.
 
-Iteration order anywhere is insertion order, never hash order: two replicas give the same answer.
+Iteration always follows insertion order, never hash order, so all replicas give the same replies.
 """
 
 from __future__ import annotations
@@ -42,28 +43,30 @@ if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
 
 Value: TypeAlias = "bytes | deque[bytes] | dict[bytes, bytes] | IndexedSet | ZSet | Stream | Document"
-"""string, list, hash, set, sorted set, stream, JSON document."""
+"""A stored value: string, list, hash, set, sorted set, stream or JSON document."""
 
 DATABASES: Final = 16
 REPLIES_ENOUGH: Final = 64 * 1024
-"""One go of :meth:`Database.run` ends after so many bytes of replies, and does no command with a longer one."""
+"""The reply size at which one :meth:`Database.run` call stops. A command with a longer reply is left to the general
+path.
+"""
 
 _NO_KEYS: Final[list[dict[bytes, Any]]] = [{}] * SLOTS
-"""What reads find in a database without keys, which has no dicts of its own."""
+"""The shared empty slots that fast-path reads use for a database that has not allocated its own."""
 
 SLOTS_A_STEP: Final = 512
-"""When all is removed: so much is freed at once (see :mod:`raftkv.steps`)."""
+"""The number of slots freed per step when a database is cleared (see :mod:`raftkv.steps`)."""
 EXPIRIES_PER_SLOT: Final = 64
-"""To free so many expiries counts as much as to free a slot."""
+"""The number of expiry entries that cost as much to free as one slot."""
 
 
 def type_name(value: Value) -> str:
-    """What TYPE answers for ``value``: string, list, hash, set, zset, stream or ReJSON-RL. It may be of a subclass."""
+    """Return the name that TYPE reports for ``value``, which may be an instance of a subclass of a value type."""
     return kind_of(value).name
 
 
 def copy_value(value: Any) -> Any:
-    """A value that shares nothing mutable with ``value``."""
+    """Return a copy that shares no mutable state with ``value``."""
     return value if type(value) is bytes else value.copy()
 
 
@@ -75,13 +78,15 @@ def _empty_like(ledger: Ledger) -> Ledger:
 
 
 class Database:
-    """One numbered database. Keys and values are ``bytes``; containers never stay empty, but for streams.
+    """One numbered database. Keys and strings are ``bytes``. Empty containers are deleted, except for streams.
 
-    Call :meth:`touch` after changing a container in place; all other mutators do so themselves.
+    Call :meth:`touch` after changing a container in place. All other mutators do so themselves.
     """
 
     eventual: ClassVar[bool] = False
-    """It has to know more of some commands than which keys they have changed."""
+    """Whether this is an eventual (CRDT) database, which must see the operations of some commands and not only the
+    changed keys.
+    """
 
     __slots__ = (
         "_buckets",
@@ -102,21 +107,24 @@ class Database:
         self._dirty = bytearray()
         self._expires: dict[bytes, int] = {}
         self._by_deadline = ExpiryIndex()
-        """The same deadlines in order. :meth:`_set_deadline` and :meth:`_drop_deadline` keep the two in step."""
+        """The deadlines of ``_expires`` in time order. :meth:`_set_deadline` and :meth:`_drop_deadline` keep both in
+        sync.
+        """
         self.size = 0
         self.watched: Callable[[bytes], None] | None = None
-        """Called with each changed key while any key of this database is watched; else None."""
+        """The callback for every changed key, or None while no key of this database is watched."""
         self.awaited: dict[bytes, Callable[[bytes], None]] | None = None
-        """Called with a changed key by whom it concerns, which must hear of it before the next command runs. Writes to all
-        other keys pay nothing for that. None: nobody waits for any key of this database."""
+        """Per-key callbacks that must learn of a change before the next command runs, as blocked clients need. Writes
+        to other keys pay nothing for them. None if no key of this database is awaited.
+        """
         self.collections: Collections | None = None
-        """Indexes over its documents, which hear of each changed key; None while there are none."""
+        """The JSON indexes, which are updated on every key change, or None if there are none."""
         self.ledger: Ledger | None = None
-        """Sizes and uses of keys on this node (:mod:`raftkv.store.usage`); None: nobody asks."""
+        """This node's accounting of key sizes and accesses (:mod:`raftkv.store.usage`), or None if it is disabled."""
 
     # ---------------------------------------------------------------- look-up
     def get(self, key: bytes) -> Any:
-        """The value, or None if there is none or it has expired."""
+        """Return the value at ``key``, or None if the key is missing or expired."""
         if not self.size:
             return None
         # key_slot inlined: this and set() are the hot path, where each call costs as much as the work.
@@ -132,15 +140,15 @@ class Database:
         return value
 
     def peek(self, key: bytes) -> Any:
-        """:meth:`get` that is no use of the key."""
+        """Like :meth:`get`, but do not count as an access for LRU and LFU eviction."""
         if self.ledger is None:
             return self.get(key)
         return self.raw(key) if self._alive(key) else None
 
     def typed(self, key: bytes, kind: type[Any]) -> Any:
-        """The value if it is of ``kind`` (bytes, deque, dict, IndexedSet, ZSet, Stream), None if missing.
+        """Return the value at ``key``, which must be of type ``kind``, or None if the key is missing.
 
-        Raises WrongTypeError when the key holds something else.
+        Raises WrongTypeError if the key holds another type.
         """
         value = self.get(key)
         if value is not None and type(value) is not kind:
@@ -151,9 +159,10 @@ class Database:
         return self.peek(key) is not None
 
     def run(self, data: Buffer, at: int, most: int, proto: int, *, writes: bool) -> tuple[int, int, int, bytes]:
-        """Let :func:`raftkv.fast.run` do up to ``most`` commands from ``at`` on, until one is unusual.
+        """Execute up to ``max_commands`` encoded commands from offset ``at`` with :func:`raftkv.fast.run`.
 
-        Where it stopped, how many it did, how many replies were nil, and the replies.
+        Execution stops at the first command that the fast path cannot handle. Returns (next offset, commands executed,
+        nil replies, encoded replies).
         """
         told: list[bytes] = []
         at, done, grown, misses, replies = run(data, at, most, proto, *self._parts(told, writes=writes))
@@ -161,8 +170,10 @@ class Database:
         return at, done, misses, replies
 
     def run_each(self, rows: list[bytes], proto: int, *, writes: bool) -> tuple[list[bytes], int]:
-        """:meth:`run` for rows of one command each: the replies to the first ones, up to one that is unusual or no
-        single command, and how many of them are nil.
+        """Like :meth:`run`, for a list of separately encoded commands. Return the replies and the number of nil
+        replies.
+
+        Execution stops at the first row that is not a single command that the fast path can handle.
         """
         told: list[bytes] = []
         replies, grown, misses = run_each(rows, proto, *self._parts(told, writes=writes))
@@ -170,7 +181,9 @@ class Database:
         return replies, misses
 
     def _parts(self, told: list[bytes], *, writes: bool) -> tuple[Any, ...]:
-        """What :mod:`raftkv.fast` needs to see of a database; ``told`` gets the changed keys, if anybody asks."""
+        """Return the database internals that :mod:`raftkv.fast` needs. ``changed_keys`` is filled only if a watch or
+        index exists.
+        """
         if writes and not self._buckets:
             self._allocate()
         return (
@@ -189,7 +202,7 @@ class Database:
                 self.watched(key)
 
     def raw(self, key: bytes) -> Any:
-        """The value, also when its deadline is over and it was not removed yet."""
+        """Return the value at ``key``, even if the key has expired but is not yet removed."""
         return self._buckets[key_slot(key)].get(key) if self._buckets else None
 
     # ---------------------------------------------------------------- change
@@ -199,7 +212,7 @@ class Database:
             self._dirty = bytearray(SLOTS)
 
     def touch(self, key: bytes) -> None:
-        """Say that the value (or the expiry) at ``key`` was changed in place."""
+        """Record that the value or expiry time of ``key`` was changed in place, and notify observers."""
         if self.ledger is not None:
             self.ledger.use(key, False)
             self.ledger.changed.add(key)
@@ -212,7 +225,7 @@ class Database:
             self.awaited[key](key)
 
     def set(self, key: bytes, value: Any) -> None:
-        """Store ``value`` and forget any expiry."""
+        """Store ``value`` and clear any TTL."""
         slot = key_slot(key) if b"{" in key else crc_hqx(key, 0) & 0x3FFF
         try:
             bucket = self._buckets[slot]
@@ -235,17 +248,17 @@ class Database:
             self.awaited[key](key)
 
     def replace(self, key: bytes, value: Any) -> None:
-        """Store ``value`` and keep the expiry (an expired key counts as missing, and so loses it)."""
+        """Store ``value`` and keep the TTL. An expired key counts as missing, so it gets no TTL."""
         at_ms = self.expire_at(key)
         self.set(key, value)
         if at_ms is not None:
             self.set_expiry(key, at_ms)
 
     def patch(self, key: bytes, size: int, parts: list[tuple[int, bytes]]) -> int:
-        """Put ``parts`` at their offsets into the string at ``key``, with zero bytes where there was nothing: it has at
-        least ``size`` bytes then, into which all must fit, and keeps its expiry. Its length.
+        """Write (offset, bytes) ``parts`` into the string at ``key``, keeping its TTL, and return the new length.
 
-        Quick while nobody but the database holds the string: not even a variable of the caller.
+        The string is first zero-padded to at least ``size`` bytes, and all parts must fit. The write is done in place
+        only if the database holds the sole reference to the string, so the caller must not keep one.
         """
         if self.get(key) is None:
             self.set(key, bytes(size))
@@ -254,9 +267,9 @@ class Database:
         return length
 
     def delete(self, key: bytes) -> bool:
-        """Remove ``key``; True if it was there and had not expired.
+        """Remove ``key``. Return True if it existed and had not expired.
 
-        A key that is not there is not a change: no slot becomes dirty and no watch breaks.
+        Deleting a missing key is not a change: it dirties no slot and triggers no watch.
         """
         if not self.size or self._buckets[key_slot(key)].pop(key, None) is None:
             return False
@@ -268,7 +281,7 @@ class Database:
         return at_ms is None or at_ms > self._keyspace.now_ms
 
     def delete_all(self, keys: list[bytes]) -> int:
-        """Remove many keys; how many were there, expired or not."""
+        """Remove many keys. Return the number that existed, including expired ones."""
         before = self.size
         if before:
             told: list[bytes] = []
@@ -286,7 +299,9 @@ class Database:
             self.delete(key)
 
     def touch_or_drop(self, key: bytes, container: Any) -> None:
-        """After removing from the container at ``key`` in place: touch it, or delete it when empty."""
+        """Touch ``key`` after elements were removed from its container in place, or delete the key if the container is
+        empty.
+        """
         if len(container):
             self.touch(key)
         else:
@@ -294,7 +309,7 @@ class Database:
 
     # ---------------------------------------------------------------- expiry
     def expire_at(self, key: bytes) -> int | None:
-        """When ``key`` expires (ms since the epoch); None if never, missing or expired."""
+        """Return the deadline of ``key`` in ms since the epoch, or None if it has no TTL, is missing or has expired."""
         at_ms = self._expires.get(key)
         if at_ms is None or at_ms > self._keyspace.now_ms:
             return at_ms
@@ -302,7 +317,7 @@ class Database:
         return None
 
     def set_expiry(self, key: bytes, at_ms: int) -> None:
-        """Let an existing key expire at ``at_ms``; at or before now removes it."""
+        """Set the deadline of an existing key. A deadline that is not in the future deletes the key."""
         if at_ms <= self._keyspace.now_ms:
             self.delete(key)
             return
@@ -323,7 +338,7 @@ class Database:
         return at_ms
 
     def persist(self, key: bytes) -> bool:
-        """Remove the expiry; True if there was one."""
+        """Remove the TTL of ``key``. Return True if it had one."""
         if self.expire_at(key) is None:
             return False
         self._drop_deadline(key)
@@ -331,20 +346,20 @@ class Database:
         return True
 
     def due_keys(self, limit: int) -> list[bytes]:
-        """At most ``limit`` expired keys, in order of (deadline, key)."""
+        """Return up to ``limit`` expired keys, ordered by (deadline, key)."""
         return self._by_deadline.due(self._keyspace.now_ms, limit)
 
     def soonest_keys(self, limit: int) -> list[bytes]:
-        """The same of all keys that have a deadline."""
+        """Return up to ``limit`` keys that have a TTL, expired or not, ordered by (deadline, key)."""
         return self._by_deadline.due(1 << 63, limit)
 
     def expire_due(self, limit: int) -> int:
-        """Remove the keys of :meth:`due_keys`. Returns how many."""
+        """Remove up to ``limit`` expired keys and return the number removed."""
         return self.delete_all(self.due_keys(limit))
 
     @property
     def now_ms(self) -> int:
-        """The time that it sees."""
+        """The current time of the keyspace, in ms since the epoch."""
         return self._keyspace.now_ms
 
     @property
@@ -354,16 +369,18 @@ class Database:
 
     @property
     def expires_count(self) -> int:
-        """How many keys have an expiry."""
+        """The number of keys that have a TTL."""
         return len(self._expires)
 
     @property
     def expiries(self) -> dict[bytes, int]:
-        """Key to expiry in ms since the epoch. Read only."""
+        """The deadlines by key, in ms since the epoch. Callers must not modify this dict."""
         return self._expires
 
     def draw_expiring(self, count: int, rng: Random) -> list[bytes]:
-        """About so many keys that have an expiry, by chance; all if there are no more."""
+        """Return a random sample of ``count`` keys that have a TTL, possibly with repeats, or all of them if there are
+        no more.
+        """
         if count >= len(self._expires):
             return list(self._expires)
         key_at, random = self._by_deadline.key_at, rng.random
@@ -372,42 +389,44 @@ class Database:
     # ---------------------------------------------------------------- memory
     @property
     def key_bytes(self) -> int:
-        """What it takes to find a key."""
+        """The bookkeeping overhead per key in bytes."""
         return KEY_BYTES if self.ledger is None else KEY_BYTES + NOTE_BYTES
 
     def weigh(self, key: bytes, value: Any, samples: int = 0) -> int:
-        """What a key and its value take besides, in this process (:mod:`raftkv.store.weights`)."""
+        """Return the bytes that a key and its value use in this process, excluding :attr:`key_bytes` (see
+        :mod:`raftkv.store.weights`).
+        """
         return weigh((key,)) + weight_of(value).measure(value, samples)
 
     # ---------------------------------------------------------------- iteration
     def keys(self) -> Iterator[bytes]:
-        """All live keys, slot by slot, in insertion order within a slot."""
+        """Yield all unexpired keys, slot by slot, in insertion order within a slot."""
         for bucket in filter(None, self._buckets):
             for key in bucket:
                 if self._alive(key):
                     yield key
 
     def items(self) -> Iterator[tuple[bytes, Any]]:
-        """All keys with values, expired ones too (for snapshots): same order as :meth:`keys`."""
+        """Yield all keys and values, including expired ones as snapshots need, in the same order as :meth:`keys`."""
         for bucket in filter(None, self._buckets):
             yield from bucket.items()
 
     def keys_in_slot(self, slot: int) -> list[bytes]:
-        """Live keys of one slot."""
+        """Return the unexpired keys of one slot."""
         if not self._buckets:
             return []
         return [key for key in self._buckets[slot] if self._alive(key)]
 
     def bucket(self, slot: int) -> dict[bytes, Any]:
-        """The raw dict of one slot (read only), empty when the database is."""
+        """Return the underlying dict of one slot. Callers must not modify it."""
         return self._buckets[slot] if self._buckets else {}
 
     def used_slots(self) -> Iterator[int]:
-        """Slots that hold keys, in order."""
+        """Return the numbers of the non-empty slots, in order."""
         return compress(range(SLOTS), self._buckets)
 
     def take_dirty(self) -> list[int]:
-        """Slots changed since the last call."""
+        """Return the slots that changed since the last call, and mark them clean."""
         dirty = self._dirty
         if not dirty:
             return []
@@ -427,7 +446,7 @@ class Database:
         return False
 
     def mark_all(self) -> None:
-        """Say that everything may have changed."""
+        """Mark every slot dirty and notify the observers of every key."""
         self._dirty = bytearray(b"\x01" * SLOTS)
         if self.watched is not None:
             for key in list(self.keys()):
@@ -452,7 +471,9 @@ class Database:
         self.ledger = ledger
 
     def restore(self, slot: int, items: Iterable[tuple[bytes, Any]]) -> None:
-        """Append keys that are known to be new and of ``slot``, without expiry (loading a snapshot)."""
+        """Add keys from a snapshot. The keys must be new and belong to ``slot``; their deadlines are restored
+        separately.
+        """
         if not self._buckets:
             self._allocate()
         bucket = self._buckets[slot]
@@ -462,7 +483,9 @@ class Database:
         self._dirty[slot] = 1
 
     def restore_expiries(self, expiries: dict[bytes, int]) -> None:
-        """Set the expiries of all restored keys; due ones stay until :meth:`expire_due` (loading a snapshot)."""
+        """Set the deadlines of all keys loaded from a snapshot. Expired keys remain until :meth:`expire_due` removes
+        them.
+        """
         self._expires = expiries
         self._by_deadline = ExpiryIndex()
         add = self._by_deadline.add
@@ -470,9 +493,10 @@ class Database:
             add(at_ms, key)
 
     def release(self, limit: int) -> int:
-        """Give up to ``limit`` slots, or some more expiries, back to the system; how many. It is no database any more.
+        """Free up to ``limit`` slots, or the equivalent in expiry entries, and return the amount freed in slots.
 
-        To free a million keys at once takes tenths of a second.
+        The database is unusable afterwards. Freeing is incremental because a million keys at once take tenths of a
+        second.
         """
         self.ledger = None
         expired = min(len(self._expires), EXPIRIES_PER_SLOT * limit)
@@ -485,20 +509,22 @@ class Database:
 
 
 class Keyspace:
-    """The sixteen databases and the time that they see, and what clients run on them."""
+    """The sixteen databases, their shared clock, and the library of scripts and functions."""
 
     __slots__ = ("databases", "has_documents", "has_streams", "library", "local", "met_ms", "now_ms")
 
     def __init__(self) -> None:
         self.now_ms = 0
         self.met_ms = 0
-        """The latest deadline that a look-up found to be over, since this was last set to 0."""
+        """The latest passed deadline that a lookup has observed since this field was last reset to 0."""
         self.local = False
-        """The commands that run now do so on this node alone: they may show what only this node knows."""
+        """Whether the current commands run on this node only, outside the log, and so may reveal node-local state."""
         self.has_streams = False
-        """There may be streams, which older nodes cannot read: snapshots say so by their version. It stays when all are gone."""
+        """Whether a stream was ever created. Older releases cannot read streams, so this raises the snapshot version.
+        It is never reset.
+        """
         self.has_documents = False
-        """The same of JSON documents and their indexes."""
+        """Whether a JSON document or index was ever created, with the same effect as ``has_streams``."""
         self.databases = [Database(self) for _ in range(DATABASES)]
         self.library = Library()
 
@@ -509,26 +535,26 @@ class Keyspace:
         return self.databases[index]
 
     def meet(self, at_ms: int) -> None:
-        """A look-up found a key whose deadline is over."""
+        """Record that a lookup found an expired key with deadline ``at_ms``."""
         self.met_ms = max(self.met_ms, at_ms)
 
     def expiring(self) -> list[Database]:
-        """The databases in which some key has a deadline."""
+        """Return the databases in which some key has a TTL."""
         return [one for one in self.databases if one._expires]
 
     def overdue(self) -> list[Database]:
-        """The databases that hold expired keys."""
+        """Return the databases that hold expired keys."""
         return [one for one in self.databases if one._expires and one.due_keys(1)]
 
     def swap(self, a: int, b: int) -> None:
-        """Exchange two databases (SWAPDB).
+        """Swap two databases (SWAPDB).
 
-        A watch is of a key in a *numbered* database: the callbacks stay with their numbers, and hear of
+        A watch refers to a key in a database *number*, so the callbacks stay with their numbers. They are notified of
         every key that was or now is under that number.
         """
         one, two = self[a], self[b]
         for database in (one, two):
-            database.get(b"")  # raises before anything has changed if its keys are elsewhere
+            database.get(b"")  # raises for an eventual database's placeholder, before anything changes
         if one is two:
             return
         self.databases[a], self.databases[b] = two, one
@@ -542,9 +568,7 @@ class Keyspace:
                     database.watched(key)
 
     def release(self, slots: int) -> bool:
-        """Free about ``slots`` slots, and whatever is in them, of a keyspace that nobody uses;
-        False when it is empty.
-        """
+        """Free about ``slots`` slots of a keyspace that is no longer in use. Return False once nothing is left."""
         for database in self.databases:
             slots -= database.release(slots)
             if slots <= 0:

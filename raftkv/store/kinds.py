@@ -1,8 +1,8 @@
-"""The types of values, each declared once: what snapshots and digests have to know of it.
+"""The table of value types, which declares how each type is serialized in snapshots and hashed in digests.
 
-What else depends on the type has a row for each of them, too: RDB files (:mod:`raftkv.store.rdb`), OBJECT and MEMORY
-(:mod:`raftkv.commands.introspection`), commands that make a key again (:mod:`raftkv.store.rebuild`), the memory that it
-takes (:mod:`raftkv.store.weights`).
+A new type also needs an entry in the RDB writer (:mod:`raftkv.store.rdb`), OBJECT and MEMORY
+(:mod:`raftkv.commands.introspection`), the conversion of keys to commands (:mod:`raftkv.store.rebuild`) and memory
+measurement (:mod:`raftkv.store.weights`).
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from raftkv.store.zset import ZSet
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """One type of values."""
+    """The declaration of one value type."""
 
     name: str
-    """As TYPE answers."""
+    """The name that TYPE reports."""
     number: int
-    """In snapshots, and in digests: it stays, and no other type ever gets it."""
+    """The type's tag in snapshots and digests. It must never change or be reused."""
     type: type[Any]
     pack: Callable[[Any], bytes]
-    """The value in a snapshot, with all that later replies depend on."""
+    """Serializes a value for a snapshot, including all state that later replies depend on."""
     unpack: Callable[[bytes], Any]
-    """Raises what damaged bytes make it raise: InvariantError, ValueError, struct.error."""
+    """Deserializes a value. Corrupt data may raise InvariantError, ValueError or struct.error."""
     digested: Callable[[Any], Iterable[bytes]]
-    """Byte strings that are the same for equal values, however these came to be."""
+    """Returns byte strings for the digest. They are the same for equal values, regardless of history."""
 
 
 # ------------------------------------------------------------------ hashes and sorted sets
@@ -49,7 +49,7 @@ def _digested_hash(value: dict[bytes, bytes]) -> list[bytes]:
 
 
 def _pack_zset(value: ZSet) -> bytes:
-    # In the order of the mapping, not of the scores: the mapping is what the loaded value must equal.
+    # Write in dict order rather than score order, so that the loaded dict matches the original.
     scores = value.scores
     return pack_parts(list(scores)) + struct.pack(f"<{len(scores)}d", *scores.values())
 
@@ -81,7 +81,7 @@ KINDS: Final = (
         pack=lambda value: pack_parts(list(value)), unpack=lambda raw: IndexedSet.from_members(unpack_parts(raw)[0]),
     ),
     Kind("zset", 4, ZSet, digested=_digested_zset, pack=_pack_zset, unpack=_unpack_zset),
-    # 5 stands for long strings in digests.
+    # 5 is reserved for long strings in digests.
     Kind("stream", 6, Stream, digested=Stream.digested, pack=Stream.pack, unpack=Stream.unpack),
     Kind(TYPE_NAME, 7, Document, digested=lambda value: [value.pack()], pack=Document.pack, unpack=Document.unpack),
 )  # fmt: skip
@@ -91,5 +91,5 @@ BY_NUMBER: Final = {kind.number: kind for kind in KINDS}
 
 
 def kind_of(value: Any) -> Kind:
-    """The declaration of ``value``'s type. It may be of a subclass, as in eventual databases."""
+    """Return the declaration of ``value``'s type. Direct subclasses, which eventual databases use, are recognized."""
     return _BY_TYPE.get(type(value)) or _BY_TYPE[type(value).__mro__[1]]

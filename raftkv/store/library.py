@@ -1,7 +1,8 @@
-"""The scripts and functions that clients have loaded: texts, which :mod:`raftkv.scripting` runs.
+"""The source code of loaded scripts and function libraries, which :mod:`raftkv.scripting` runs.
 
-They are replicated as keys are: in snapshots, in the digest, the same on every node. A script that only came with EVAL is
-kept for EVALSHA, too, but not for ever: programs that write values into their scripts send a new one each time.
+The sources are replicated like keys: they are part of snapshots and of the digest. A script that arrived only through
+EVAL is also cached for EVALSHA, but it is transient and can be evicted, because some applications embed values in their
+scripts and send a new script every time.
 """
 
 from __future__ import annotations
@@ -13,19 +14,19 @@ from typing import Any, Final
 from xxhash import xxh3_128_intdigest
 
 PASSING_MAX: Final = 10_000
-"""Scripts that came with EVAL and are kept; the one that came first goes first."""
+"""The maximum number of cached EVAL scripts. The oldest is evicted first."""
 PASSING_BYTES_MAX: Final = 64 * 1024 * 1024
 _SPAN: Final = 1 << 64
 _PAIR: Final = Struct("<QQ")
 
 
 def _number(name: bytes) -> int:
-    """Of a script, from its SHA-1."""
+    """Return a script's contribution to the digest: the first 64 bits of its SHA-1."""
     return int(name[:16], 16)
 
 
 class Library:
-    """Texts by their names, in the order in which they came."""
+    """The script cache and the function libraries, each in insertion order."""
 
     __slots__ = (
         "_functions_sum",
@@ -40,13 +41,13 @@ class Library:
 
     def __init__(self) -> None:
         self.scripts: dict[bytes, bytes] = {}
-        """By the SHA-1 of the text, in hexadecimal."""
+        """Script sources by hexadecimal SHA-1."""
         self.functions: dict[bytes, bytes] = {}
-        """Libraries of functions, by name. Replace it as a whole: :meth:`set_functions`."""
+        """Function library sources by name. Change this only by replacing it with :meth:`set_functions`."""
         self.time_us = 0
-        """The last time that TIME gave a script. Replicated by :mod:`raftkv.machine.script_clock`."""
+        """The last time that TIME returned to a script. Replicated by :mod:`raftkv.machine.script_clock`."""
         self.runtimes: dict[bool, Any] = {}
-        """The interpreters, with what they have compiled (:func:`raftkv.commands.script_runs.runs_of`). Not replicated."""
+        """The interpreters and their compiled code (:func:`raftkv.commands.script_runs.runs_of`). Not replicated."""
         self._passing: dict[bytes, None] = {}
         self._passing_bytes = 0
         self._sum = self._functions_sum = 0
@@ -55,7 +56,7 @@ class Library:
         return bool(self.scripts or self.functions)
 
     def load(self, name: bytes, text: bytes) -> None:
-        """Keep a script until all are flushed."""
+        """Cache a script until the next SCRIPT FLUSH."""
         if name in self._passing:
             del self._passing[name]
             self._passing_bytes -= len(text)
@@ -66,7 +67,7 @@ class Library:
         self._sum += 2 * _number(name)
 
     def pass_by(self, name: bytes, text: bytes) -> None:
-        """Keep a script that came with EVAL, for a while."""
+        """Cache a script that arrived through EVAL, evicting the oldest such scripts if the cache is full."""
         if name in self.scripts:
             return
         self.scripts[name] = text
@@ -80,28 +81,32 @@ class Library:
             self._sum -= _number(oldest)
 
     def flush(self) -> None:
-        """Forget all scripts, but no functions."""
+        """Remove all scripts. Function libraries are kept."""
         self.scripts.clear()
         self._passing.clear()
         self._passing_bytes = self._sum = 0
 
     def set_functions(self, functions: dict[bytes, bytes]) -> None:
-        """These are the libraries from now on."""
+        """Replace all function libraries."""
         self.functions = functions
         self._functions_sum = sum(xxh3_128_intdigest(text) for text in functions.values())
 
-    # ------------------------------------------------------------ as a whole
+    # ------------------------------------------------------------ digests and snapshots
     def digest(self) -> bytes:
-        """Stands for all of it; empty when there is nothing. Kept up to date, because it is asked for often."""
+        """Return a digest of all scripts and functions, or empty bytes if there are none. It is maintained
+        incrementally.
+        """
         return _PAIR.pack(self._sum % _SPAN, self._functions_sum % _SPAN) if self else b""
 
     def state(self) -> tuple[list[tuple[bytes, bytes, bool]], list[tuple[bytes, bytes]]]:
-        """Scripts (name, text, whether it only passes by) and functions, as snapshots hold them."""
+        """Return the scripts as (name, source, is transient) and the function libraries as (name, source), for a
+        snapshot.
+        """
         passing = self._passing
         return [(name, text, name in passing) for name, text in self.scripts.items()], list(self.functions.items())
 
     def restore(self, scripts: Iterable[tuple[bytes, bytes, bool]], functions: Iterable[tuple[bytes, bytes]]) -> None:
-        """Become what :meth:`state` answered."""
+        """Replace the contents with the output of :meth:`state`."""
         self.flush()
         for name, text, passes in scripts:
             (self.pass_by if passes else self.load)(name, text)

@@ -1,6 +1,6 @@
-"""Listpacks: the form in which Redis keeps small containers and the nodes of a stream. Written here, and measured.
+"""Encodes and measures listpacks, the format in which Redis stores small containers and stream nodes.
 
-Each element says behind itself how long it is, for readers that go backwards. The reader is
+Each element ends with its own length, so that a listpack can be traversed backwards. The decoder is
 :func:`raftkv.store.packed.listpack`.
 
 Source: https://github.com/antirez/listpack/blob/master/listpack.md
@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 FRAME_BYTES: Final = 7
-"""Of an empty listpack: its length, the number of elements, the end."""
+"""The size of an empty listpack: total length, element count and end marker."""
 
 _INTEGER_BYTES_MAX: Final = 20
 _COUNT_UNKNOWN: Final = 0xFFFF
@@ -20,7 +20,7 @@ _WIDTHS: Final = ((2, 0xF1), (3, 0xF2), (4, 0xF3), (8, 0xF4))
 
 
 def integer_in(word: bytes) -> int | None:
-    """The number that is written as ``word``, if it fits 64 bits and would be written just so."""
+    """Return the integer that ``text`` spells if it is in canonical form and fits in 64 bits, or else None."""
     if not 0 < len(word) <= _INTEGER_BYTES_MAX or not word[-1:].isdigit():
         return None
     try:
@@ -48,20 +48,20 @@ def _string_head(size: int) -> bytes:
 
 
 def _back(size: int) -> bytes:
-    """How long an element is: seven bits a byte, all but the first marked."""
+    """Encode an element's trailing length: seven bits per byte, with the high bit set on all bytes but the first."""
     limits = (127, 16382, 2097150, 268435454)
     count = next((count for count, limit in enumerate(limits, 1) if size <= limit), 5)
     return bytes([size >> 7 * at & 127 | (128 if at < count - 1 else 0) for at in reversed(range(count))])
 
 
 def integer(number: int) -> bytes:
-    """A number of 64 bits as an element."""
+    """Encode a 64-bit integer as a listpack element."""
     head = _number(number)
     return head + _back(len(head))
 
 
 def element(word: bytes) -> bytes:
-    """A string as an element; one that is a number is kept as a number."""
+    """Encode a string as a listpack element, using the integer encoding if the string is a canonical integer."""
     number = integer_in(word)
     if number is not None:
         return integer(number)
@@ -70,12 +70,12 @@ def element(word: bytes) -> bytes:
 
 
 def integer_bytes(number: int) -> int:
-    """How long :func:`integer` is."""
+    """Return the size of :func:`integer`'s result without building it."""
     return 2 if 0 <= number < 1 << 7 else len(_number(number)) + 1
 
 
 def element_bytes(word: bytes) -> int:
-    """How long :func:`element` is."""
+    """Return the size of :func:`element`'s result without building it."""
     number = integer_in(word)
     if number is not None:
         return integer_bytes(number)
@@ -84,7 +84,7 @@ def element_bytes(word: bytes) -> int:
 
 
 def listpack(elements: Sequence[bytes]) -> bytes:
-    """All of it."""
+    """Assemble encoded elements into a listpack."""
     body = b"".join(elements)
     count = min(len(elements), _COUNT_UNKNOWN)
     return (len(body) + FRAME_BYTES).to_bytes(4, "little") + count.to_bytes(2, "little") + body + b"\xff"

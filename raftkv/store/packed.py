@@ -1,7 +1,7 @@
-"""The compact forms in which Redis stores small containers, and LZF: bytes to elements. Pure.
+"""Decoders for LZF compression and for the compact encodings in which Redis stores small containers.
 
-Written after the layouts described in Redis' own sources (ziplist.c, listpack.c, intset.c, zipmap.c, lzf_d.c). Nothing
-here believes a length before it has seen that the bytes are there.
+The layouts follow the Redis sources (ziplist.c, listpack.c, intset.c, zipmap.c, lzf_d.c). Every declared length is
+checked against the available bytes before it is used.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from typing import Final
 from raftkv.errors import RaftKVError
 
 LZF_RATIO_MAX: Final = 90
-"""A reference of three bytes stands for at most 264."""
+"""An upper bound on the LZF compression ratio: a 3-byte back-reference expands to at most 264 bytes."""
 
 _WIDTHS: Final = {2: "h", 4: "i", 8: "q"}
 
 
 class PackedError(RaftKVError):
-    """Bytes that are not of the form that they should have."""
+    """Encoded data is malformed."""
 
 
 def _ends(what: str) -> PackedError:
@@ -27,7 +27,7 @@ def _ends(what: str) -> PackedError:
 
 
 def _number(data: bytes, at: int, size: int, what: str) -> bytes:
-    """A signed little-endian number of ``size`` bytes, as text."""
+    """Decode a signed little-endian integer of ``size`` bytes into decimal text."""
     if at + size > len(data):
         raise _ends(what)
     return b"%d" % int.from_bytes(data[at : at + size], "little", signed=True)
@@ -40,7 +40,7 @@ def _slice(data: bytes, at: int, size: int, what: str) -> bytes:
 
 
 def lzf(data: bytes, size: int) -> bytes:
-    """What was compressed to ``data``; ``size`` is how long it must be. Raises PackedError."""
+    """Decompress LZF data that must expand to exactly ``size`` bytes. Raises PackedError."""
     if size > LZF_RATIO_MAX * len(data):
         raise PackedError(f"{size} bytes cannot come out of {len(data)} bytes of LZF")
     out = bytearray()
@@ -71,7 +71,7 @@ def lzf(data: bytes, size: int) -> bytes:
 
 
 def _repeat(out: bytearray, start: int, length: int) -> None:
-    """Append ``length`` bytes from ``start`` on, which may run into what is being appended."""
+    """Append ``length`` bytes copied from offset ``start``. The source may overlap the appended bytes."""
     if start < 0:
         raise PackedError("an LZF block refers to what is before its start")
     there = len(out) - start
@@ -83,7 +83,7 @@ def _repeat(out: bytearray, start: int, length: int) -> None:
 
 
 def intset(data: bytes) -> list[bytes]:
-    """A set of integers. Raises PackedError."""
+    """Decode an intset into decimal strings. Raises PackedError."""
     if len(data) < 8:
         raise _ends("an intset")
     width, count = struct.unpack_from("<II", data)
@@ -93,7 +93,7 @@ def intset(data: bytes) -> list[bytes]:
 
 
 def ziplist(data: bytes) -> list[bytes]:
-    """Redis up to 6.2. Raises PackedError."""
+    """Decode a ziplist, used up to Redis 6.2. Raises PackedError."""
     what = "a ziplist"
     if len(data) < 11 or int.from_bytes(data[:4], "little") != len(data):
         raise PackedError(f"{what} of {len(data)} bytes declares another length")
@@ -102,7 +102,7 @@ def ziplist(data: bytes) -> list[bytes]:
     at = 10
     try:
         while data[at] != 0xFF:
-            at += 5 if data[at] == 0xFE else 1  # the length of the entry before
+            at += 5 if data[at] == 0xFE else 1  # skip the length of the previous entry
             element, at = _ziplist_entry(data, at)
             found.append(element)
     except IndexError:
@@ -111,7 +111,7 @@ def ziplist(data: bytes) -> list[bytes]:
 
 
 def _ziplist_entry(data: bytes, at: int) -> tuple[bytes, int]:
-    """(element, where it ends)"""
+    """Decode the ziplist entry at ``at``. Return the element and the next offset."""
     what = "a ziplist"
     form = data[at]
     if form < 0x40:
@@ -131,12 +131,12 @@ def _ziplist_entry(data: bytes, at: int) -> tuple[bytes, int]:
 
 
 _ZIPLIST_NUMBERS: Final = {0xC0: 2, 0xD0: 4, 0xE0: 8, 0xF0: 3, 0xFE: 1}
-"""First byte to the bytes of the number that follows."""
+"""The width in bytes of each ziplist integer encoding, by its first byte."""
 _LISTPACK_NUMBERS: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
 
 
 def listpack(data: bytes) -> list[bytes]:
-    """Redis 7. Raises PackedError."""
+    """Decode a listpack, used since Redis 7. Raises PackedError."""
     what = "a listpack"
     if len(data) < 7 or int.from_bytes(data[:4], "little") != len(data):
         raise PackedError(f"{what} of {len(data)} bytes declares another length")
@@ -154,7 +154,7 @@ def listpack(data: bytes) -> list[bytes]:
 
 
 def _listpack_entry(data: bytes, at: int) -> tuple[bytes, int]:
-    """(element, where it ends, without the length for walking back)"""
+    """Decode the listpack entry at ``at``. Return the element and the offset of its trailing length field."""
     what = "a listpack"
     form = data[at]
     if form < 0x80:
@@ -177,7 +177,7 @@ def _listpack_entry(data: bytes, at: int) -> tuple[bytes, int]:
 
 
 def _back_bytes(size: int) -> int:
-    """How long the length for walking back over an entry of ``size`` bytes is: seven bits a byte."""
+    """Return the width of the trailing length field of an entry of ``size`` bytes, at seven bits per byte."""
     return 1 if size < 128 else 2 if size < 16383 else 3 if size < 2097151 else 4 if size < 268435455 else 5
 
 
@@ -188,7 +188,7 @@ def _counted(found: list[bytes], count: int, at: int, data: bytes, what: str) ->
 
 
 def zipmap(data: bytes) -> list[bytes]:
-    """A hash of Redis up to 2.4: fields and values in turn. Raises PackedError."""
+    """Decode a zipmap, the hash encoding up to Redis 2.4, into alternating fields and values. Raises PackedError."""
     what = "a zipmap"
     found: list[bytes] = []
     at = 1

@@ -1,4 +1,4 @@
-"""Rows of byte strings as one byte string, for snapshots: how many, the length of each, their bytes."""
+"""Packs a list of byte strings into one for snapshots: the count, each length, then the contents."""
 
 from __future__ import annotations
 
@@ -10,24 +10,27 @@ from raftkv.errors import InvariantError
 
 
 def damaged(what: str) -> InvariantError:
-    """Bytes of a snapshot that cannot be what was written."""
+    """Return the error for corrupt snapshot data."""
     return InvariantError(f"snapshot data is damaged: {what}. Restore this node from a peer or an older snapshot")
 
 
 def pack_parts(parts: Sequence[bytes | bytearray]) -> bytes:
-    """All of them."""
+    """Serialize a list of byte strings."""
     return struct.pack(f"<I{len(parts)}I", len(parts), *map(len, parts)) + b"".join(parts)
 
 
 def unpack_parts(raw: bytes) -> tuple[list[bytes], int]:
-    """(parts, where they end)."""
+    """Deserialize the output of :func:`pack_parts`. Return the byte strings and the offset at which they end."""
     (count,) = struct.unpack_from("<I", raw)
     lengths = struct.unpack_from(f"<{count}I", raw, 4)
     return cut(raw, lengths, 4 + 4 * count)
 
 
 def cut(raw: bytes, lengths: Iterable[int], start: int) -> tuple[list[bytes], int]:
-    """Slices of ``raw`` from ``start`` on, and where they end; raises InvariantError when that is beyond its end."""
+    """Split ``raw`` from ``start`` into slices of the given lengths. Return the slices and their end offset.
+
+    Raises InvariantError if the lengths run past the end of ``raw``.
+    """
     ends = list(accumulate(lengths, initial=start))
     if ends[-1] > len(raw):
         raise damaged("lengths run over the end of a frame")

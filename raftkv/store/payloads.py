@@ -1,4 +1,4 @@
-"""Values that DUMP has written, here or in a Redis up to 7.2."""
+"""Validates and decodes DUMP payloads written by raftkv or by Redis up to 7.2."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ from raftkv.store.stream_files import Words
 from raftkv.store.zset import ZSet
 
 _VERSION_MAX: Final = 11
-"""Lower than that of imports, and to stay so: a log in which RESTORE refused a payload must replay to the same state."""
+"""The newest RDB version that RESTORE accepts. It must stay below the importer's limit, because a log in which RESTORE
+rejected a payload has to replay to the same state.
+"""
 _FOOTER_BYTES: Final = 10
-"""Version and checksum."""
+"""The size of the footer, which holds the RDB version and the checksum."""
 _CHECKSUM_BYTES: Final = 8
 
 _MADE: Final[dict[str, Callable[[list[Any]], Any]]] = {
@@ -32,26 +34,26 @@ _MADE: Final[dict[str, Callable[[list[Any]], Any]]] = {
 
 
 class StreamSteps(list[Words]):
-    """A stream as the commands that make it, without its key."""
+    """A decoded stream, as the commands that recreate it, without their key argument."""
 
 
 class PayloadError(RaftKVError):
-    """It has a right checksum, but is no value that there can be."""
+    """A payload has a valid checksum but does not encode a valid value."""
 
 
 def version_of(payload: bytes) -> int:
-    """That of its writer's RDB files."""
+    """Return the RDB version in a payload's footer."""
     return int.from_bytes(payload[-_FOOTER_BYTES:-_CHECKSUM_BYTES], "little")
 
 
 def backdated(payload: bytes) -> bytes:
-    """The same content under the version that raftkv writes."""
+    """Relabel a payload with the RDB version that raftkv writes, and recompute its checksum."""
     body = payload[:-_FOOTER_BYTES] + VERSION.to_bytes(2, "little")
     return body + int(CRC64.calc(body)).to_bytes(_CHECKSUM_BYTES, "little")
 
 
 def is_whole(payload: bytes) -> bool:
-    """Whether it is of a known version and undamaged."""
+    """Return whether a payload has a supported version and a correct checksum."""
     checksum = int.from_bytes(payload[-_CHECKSUM_BYTES:], "little")
     return (
         len(payload) > _FOOTER_BYTES
@@ -61,7 +63,7 @@ def is_whole(payload: bytes) -> bool:
 
 
 def loaded(payload: bytes) -> Any:
-    """The value in a payload that :func:`is_whole`. Raises PayloadError."""
+    """Decode the value in a payload that passed :func:`has_valid_footer`. Raises PayloadError."""
     reader = RdbReader(Source(io.BytesIO(payload[:-_FOOTER_BYTES]), "the payload"))
     try:
         kind, elements = reader.value(reader.source.take(1)[0])

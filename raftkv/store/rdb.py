@@ -1,8 +1,8 @@
-"""The keyspace as Redis writes it down: an RDB file of version 9, which Redis 5 and all that came later load; with
-a stream in it, Redis 7; with a document, a Redis that has RedisJSON.
+"""Writes the keyspace as a version 9 RDB file, and single values as DUMP payloads.
 
-Values stand in their plain encodings: strings, and rows of strings. Redis packs them again as it loads them. The reader
-of all encodings is :mod:`raftkv.store.rdb_reader`.
+Redis 5 and later can load the file. Streams require Redis 7, and JSON documents require RedisJSON. Values use the plain
+encodings (strings and sequences of strings), which Redis compacts on load. :mod:`raftkv.store.rdb_reader` reads all
+encodings.
 
 As in :mod:`raftkv.store.dump`, the keyspace must not change between the first and the last chunk.
 """
@@ -27,7 +27,7 @@ VERSION: Final = 9
 CRC64: Final = anycrc.Model("CRC64-REDIS")
 AUX, RESIZE, EXPIRE_MS, _EXPIRE_S, SELECT, EOF = range(0xFA, 0x100)
 FUNCTION: Final = 0xF5
-"""The mark before the text of a library."""
+"""The opcode that precedes the source of a function library."""
 STRING, LIST, SET, _ZSET1, HASH, ZSET = range(6)
 
 _SHORT: Final = tuple(bytes([size]) for size in range(1 << 6))
@@ -38,7 +38,7 @@ _DEADLINE: Final = struct.Struct("<Bq")
 
 
 def length(size: int) -> bytes:
-    """A length, in the fewest bytes."""
+    """Encode an RDB length in the fewest bytes."""
     if size < 1 << 6:
         return _SHORT[size]
     if size < 1 << 14:
@@ -72,14 +72,16 @@ _FORMS: Final[dict[str, tuple[int, Callable[[Any], list[bytes]]]]] = {
 
 
 def without_modules(value: Any) -> Any:
-    """What any Redis can hold of a value: of a document, its text as a string."""
+    """Convert a JSON document to a plain string, which Redis can hold without modules. Other values are returned
+    unchanged.
+    """
     return value.text() if type(value) is Document else value
 
 
 def payload(value: Any) -> bytes:
-    """A value as DUMP answers it and RESTORE takes it: type, content, version and checksum.
+    """Serialize a value as a DUMP payload: type, content, version and checksum.
 
-    :func:`raftkv.store.payloads.loaded` reads it again.
+    The inverse is :func:`raftkv.store.payloads.loaded`.
     """
     kind, parts = _FORMS[type_name(value)]
     body = b"".join([bytes([kind]), *parts(value), VERSION.to_bytes(2, "little")])
@@ -89,11 +91,13 @@ def payload(value: Any) -> bytes:
 def dump(
     databases: Iterable[Database], facts: dict[str, str], functions: Iterable[bytes] = (), *, modules: bool = True
 ) -> Iterator[bytes]:
-    """The file, in chunks of about CHUNK_BYTES or one large value; ``facts`` are what it says of its writer.
+    """Yield an RDB file in chunks of about CHUNK_BYTES, or one large value. ``aux_fields`` become the file's AUX
+    metadata.
 
-    Libraries of functions are for Redis 7 and what came later: older ones refuse a file that has some.
+    Function libraries require Redis 7 or later; older versions reject a file that contains any.
 
-    Keys that are due at their database's time are left out. Without ``modules``, documents become strings.
+    Keys that have expired by their database's clock are omitted. If ``modules`` is false, documents are written as
+    strings.
     """
     checksum = 0
     pending: list[bytes] = [b"%s%04d" % (MAGIC, VERSION)]
@@ -123,7 +127,9 @@ def _databases(databases: Iterable[Database], *, modules: bool) -> Iterator[byte
 
 
 def _slot(database: Database, slot: int, now_ms: int, *, modules: bool) -> bytes:
-    """All keys of a slot: in a forked child each look at the slot itself would copy memory."""
+    """Serialize the keys of a slot from a copy, since reading the slot directly in a forked child would trigger
+    copy-on-write.
+    """
     expiries, rows = database.expiries, []
     for key, value in without_references(database.bucket(slot)).items():
         at_ms = expiries.get(key) if expiries else None

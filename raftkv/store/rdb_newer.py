@@ -1,6 +1,8 @@
-"""Values in the RDB files of Redis 7.4 to 8.8 and of Valkey 9. From type 22 on the two mean different things by a number.
+"""Readers for the RDB value types added in Redis 7.4 to 8.8 and Valkey 9. From type 22 on, the two assign numbers
+differently.
 
-These are for imports alone. RESTORE must not learn them: a log in which it refused one has to replay to the same state.
+These readers are for imports only. RESTORE must not accept these types, because a log in which it rejected one has to
+replay to the same state.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from raftkv.store.packed import PackedError, listpack
 from raftkv.store.stream_files import REDIS_8_6, REDIS_8_8, Reader
 
 Types: TypeAlias = dict[int, tuple[str, Callable[[Reader], Iterator[Any]]]]
-"""By number: what TYPE answers, and how to read the elements."""
+"""Maps an RDB type number to the name that TYPE reports and a function that reads the elements."""
 
 FIELD_DEADLINES: Final = "deadlines of hash fields"
 _TIME_BYTES: Final = 8
@@ -22,7 +24,7 @@ _NEVER: Final = b"\xff" * _TIME_BYTES
 
 
 def _hash(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
-    reader.take(_TIME_BYTES)  # the first deadline, which stays when that was taken away
+    reader.take(_TIME_BYTES)  # the earliest field deadline, which remains even after that TTL was removed
     for _ in range(reader.length()):
         if reader.length():
             reader.lacks(FIELD_DEADLINES)
@@ -48,11 +50,11 @@ def _valkey_hash(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
 
 
 def _array(reader: Reader) -> Iterator[bytes]:
-    """It is passed over."""
+    """Skip a value of the unsupported array type."""
     reader.lacks("array")
     count = reader.length()
     if reader.length():
-        reader.length()  # where ARINSERT goes on
+        reader.length()  # the ARINSERT cursor
     for _ in range(count):
         _index, form = reader.length(), reader.length()
         if form in {0, 3}:
@@ -70,5 +72,5 @@ OF_REDIS: Final[Types] = {
     **{code: ("stream", partial(stream_files.read, code=code)) for code in (REDIS_8_6, REDIS_8_8)},
     28: ("array", _array),
 }
-"""22 and 23 were written only by release candidates of 7.4."""
+"""The newer Redis types. Types 22 and 23 are omitted because only release candidates of 7.4 wrote them."""
 OF_VALKEY: Final[Types] = {22: ("hash", _valkey_hash)}

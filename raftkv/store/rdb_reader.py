@@ -1,10 +1,10 @@
-"""RDB files of Redis up to 8.8 and Valkey up to 9.1, read as a stream: large values come in pieces.
+"""A streaming reader for RDB files of Redis up to 8.8 and Valkey up to 9.1. Large values are yielded in pieces.
 
-Written after rdb.h, rdb.c and t_stream.c of Redis. We looked for a reader to use instead: the one that is maintained
-(rdb-py 0.4) leaves out streams without a word, gives the checksum without comparing it, and reads only whole files by
-name, not what stands before an append-only file.
+The format follows rdb.h, rdb.c and t_stream.c of Redis. The one maintained library (rdb-py 0.4) was not usable: it
+silently drops streams, does not verify the checksum, and reads only whole files by name, so it cannot read the RDB
+preamble of an append-only file.
 
-What raftkv has not (most modules, deadlines of hash fields) is an error, or is told and passed over (:class:`Skipped`).
+Unsupported data (most modules, hash field TTLs) either raises an error or is skipped and reported as :class:`Skipped`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ VERSION_MAX: Final = 14
 VALKEY_VERSION: Final = 80
 READ_BYTES: Final = 256 * 1024
 STRING_BYTES_MAX: Final = 512 << 20
-"""Redis' own limit (proto-max-bulk-len); a longer declaration is damage."""
+"""The Redis string limit (``proto-max-bulk-len``). A larger declared length indicates corruption."""
 
 _SLOT_INFO, _FUNCTION2, _FUNCTION, _MODULE_AUX, _IDLE, _FREQ, _AUX, _RESIZE, _EXPIRE_MS, _EXPIRE_S, _SELECT, _EOF = (
     range(0xF4, 0x100)
@@ -63,11 +63,11 @@ _CRC64: Final = anycrc.Model("CRC64-REDIS")
 
 
 class ImportedFileError(RaftKVError):
-    """A file that cannot be imported; names it, and the offset of what is wrong."""
+    """A file cannot be imported. The message names the file and the offset of the problem."""
 
 
 class UnsupportedError(ImportedFileError):
-    """It holds what raftkv has no type for."""
+    """A file contains data of a type that raftkv does not support."""
 
 
 class Readable(Protocol):
@@ -78,16 +78,16 @@ class Readable(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Skipped:
-    """Something that was passed over."""
+    """An item that the import skipped."""
 
     kind: str
-    """module, module data, function, a command's name, empty list ..."""
+    """The kind of item, such as module, module data, function, empty list or a command name."""
     name: str
     advice: str = field(default="", compare=False)
-    """A further sentence for the error."""
+    """An extra sentence for the error message."""
 
     def refused(self, where: str) -> UnsupportedError:
-        """The error for those who did not ask for that."""
+        """Return the error to raise when skipping was not requested."""
         return UnsupportedError(
             f"{where} holds what raftkv does not have: {self.kind} ({self.name}); "
             f"--skip-unsupported leaves such things out, and names them{self.advice and '. '}{self.advice}"
@@ -96,13 +96,13 @@ class Skipped:
 
 @dataclass(frozen=True, slots=True)
 class Library:
-    """A library of functions."""
+    """The source of a function library found in the file."""
 
     text: bytes
 
 
 class Source:
-    """Bytes of a file, counted, and summed up as they are taken (CRC-64 of Redis)."""
+    """A buffered reader that tracks its offset and the Redis CRC-64 of the bytes consumed."""
 
     def __init__(self, stream: Readable, name: str) -> None:
         self.name = name
@@ -115,13 +115,13 @@ class Source:
         self._crc = 0
 
     def peek(self, size: int) -> bytes:
-        """The next bytes, fewer only at the end; they are not taken."""
+        """Return the next ``size`` bytes without consuming them, or fewer at the end of the file."""
         while len(self._buffer) - self._start < size and self._fill():
             pass
         return self._buffer[self._start : self._start + size]
 
     def take(self, size: int) -> bytes:
-        """Raises ImportedFileError when the file ends before."""
+        """Consume ``size`` bytes. Raises ImportedFileError if the file ends first."""
         end = self._start + size
         if end <= len(self._buffer):
             data = self._buffer[self._start : end]
@@ -131,7 +131,7 @@ class Source:
         return self._take_long(size)
 
     def _take_long(self, size: int) -> bytes:
-        """Piece by piece: a declared length takes no memory before the bytes are there."""
+        """Consume bytes incrementally, so that a bogus declared length allocates no memory up front."""
         parts: list[bytes] = []
         left = size
         while left:
@@ -145,14 +145,16 @@ class Source:
         return b"".join(parts)
 
     def take_if(self, size: int) -> bytes | None:
-        """As :meth:`take`; None when the file ends before."""
+        """Like :meth:`take`, but return None if the file ends first."""
         try:
             return self.take(size)
         except ImportedFileError:
             return None
 
     def line(self, limit: int) -> bytes | None:
-        """The next line without its end; None when the file ends before. Raises ImportedFileError over ``limit``."""
+        """Consume a line and strip its terminator. Return None at the end of the file; raise ImportedFileError if it
+        exceeds ``limit``.
+        """
         found = self.peek(limit).find(b"\n")
         if found < 0:
             if len(self.peek(limit)) < limit:
@@ -173,33 +175,33 @@ class Source:
             self._summed = self._start
 
     def checksum(self) -> int:
-        """Of all that was taken."""
+        """Return the CRC-64 of all bytes consumed so far."""
         self._sum()
         return self._crc
 
     def wrong(self, reason: str) -> ImportedFileError:
-        """What is not right at this offset."""
+        """Return an error that names the file and the current offset."""
         return ImportedFileError(f"{self.name} at offset {self.at}: {reason}")
 
 
 @dataclass(slots=True)
 class RdbReader:
-    """Iterate for the keys, in the order of the file.
+    """Iterates over the keys, function libraries and skipped items of an RDB file, in file order.
 
-    Raises ImportedFileError; nothing of the rest is to be believed then.
+    Raises ImportedFileError, after which the rest of the file cannot be trusted.
     """
 
     source: Source
     skip_unsupported: bool = False
     version: int = 0
     facts: dict[str, str] = field(default_factory=dict)
-    """What the writer said of itself: redis-ver, ctime, used-mem ..."""
+    """The file's AUX metadata, such as redis-ver, ctime and used-mem."""
     _database: int = 0
     _expire_at_ms: int | None = None
     _name: str = ""
-    """Of the key that is being read."""
+    """The name of the key being read."""
     _left_out: dict[str, Skipped] = field(default_factory=dict)
-    """Of that key, by kind."""
+    """The unsupported features of the key being read, by kind."""
 
     def __iter__(self) -> Iterator[Piece | Skipped | Library]:
         source = self.source
@@ -244,11 +246,11 @@ class RdbReader:
 
     # ------------------------------------------------------------ numbers and strings
     def take(self, size: int) -> bytes:
-        """The next bytes."""
+        """Consume ``size`` raw bytes."""
         return self.source.take(size)
 
     def length(self) -> int:
-        """A number, of up to 64 bits."""
+        """Read an RDB length, an unsigned number of up to 64 bits."""
         length, special = self._length_or_form()
         if special:
             raise self.source.wrong("an encoded string where a length has to be")
@@ -271,7 +273,7 @@ class RdbReader:
         raise self.source.wrong(f"a length of unknown form {first:#x}")
 
     def string(self) -> bytes:
-        """A string, unpacked."""
+        """Read a string, decoding the integer and LZF encodings."""
         length, special = self._length_or_form()
         take = self.source.take
         if not special:
@@ -307,7 +309,7 @@ class RdbReader:
             raise self.source.wrong(f"{text[:40]!r} is no score")
         return score
 
-    # ------------------------------------------------------------ between the keys
+    # ------------------------------------------------------------ opcodes
     def _opcode(self, code: int) -> Iterator[Skipped | Library]:
         take = self.source.take
         if code == _SELECT:
@@ -319,7 +321,7 @@ class RdbReader:
         elif code == _AUX:
             name, value = self.string(), self.string()
             self.facts[name.decode(errors="replace")] = value.decode(errors="replace")
-        elif code in {_RESIZE, _SLOT_INFO}:  # how many keys and deadlines to expect; in which slot
+        elif code in {_RESIZE, _SLOT_INFO}:  # size hints: key and deadline counts, and a slot number
             for _ in range(2 if code == _RESIZE else 3):
                 self.length()
         elif code == _FREQ:
@@ -328,9 +330,9 @@ class RdbReader:
             self.length()
         elif code == _MODULE_AUX:
             module, _form, _when = self.length(), self.length(), self.length()
-            if self._module_fields():  # one that is loaded and not in use writes that it has 0 of everything
+            if self._module_fields():  # a module that is loaded but unused writes only zeros
                 yield self._unsupported("module data", _module_name(module))
-        elif code == _FUNCTION:  # of the release candidates of Redis 7: library, engine and description come first
+        elif code == _FUNCTION:  # Redis 7 release candidate format: library, engine and description come first
             name = self.string()
             self.string()
             if self.length():
@@ -348,11 +350,11 @@ class RdbReader:
 
     # ------------------------------------------------------------ keys
     def lacks(self, kind: str) -> None:
-        """The key that is being read has something that raftkv has not."""
+        """Report that the key being read uses an unsupported feature."""
         self._left_out[kind] = self._unsupported(kind, self._name)
 
     def dumped(self, key: bytes) -> Iterator[Piece | Skipped]:
-        """The source is no file, but what DUMP has answered for ``key``."""
+        """Read the source as the DUMP payload of ``key`` rather than as a file."""
         try:
             yield from self._key(self.take(1)[0], key)
         except PackedError as error:
@@ -399,7 +401,7 @@ class RdbReader:
         return self._unsupported("module", f"{name} in encoding {module & rdb_documents.ENCODING_MASK}", _OTHER_JSON)
 
     def _in_pieces(self, whole: Piece, elements: Iterator[Any]) -> Iterator[Piece | Skipped]:
-        """One ahead, so that the last piece can say that it is."""
+        """Split elements into pieces, reading one element ahead so that the last piece can be marked as last."""
         held: list[Any] = []
         size, first = 0, True
         for element in elements:
@@ -410,13 +412,15 @@ class RdbReader:
             size += element_bytes(element)
         if held:
             yield whole._replace(elements=held, first=first)
-        elif whole.kind not in self._left_out:  # Redis passes over them, too: an old fault of it wrote such
+        elif whole.kind not in self._left_out:  # an old Redis bug wrote empty containers, and Redis skips them too
             yield Skipped(f"empty {whole.kind}", whole.key.decode(errors="backslashreplace"))
 
     def value(self, code: int) -> tuple[str, Iterator[Any]]:
-        """What TYPE answers for a value of type ``code``, and its elements, as a :class:`Piece` has them.
+        """Read a value of RDB type ``code``. Return its TYPE name and its elements in the form that :class:`Piece`
+        uses.
 
-        Types up to Redis 7.2 only: what this takes and refuses, RESTORE does, in old logs too.
+        Only types up to Redis 7.2 are supported. RESTORE accepts exactly what this method accepts, also when replaying
+        old logs.
         """
         if code not in _ELEMENTS and code not in _PACKED:
             raise self.source.wrong(f"a value of unknown type {code}")
@@ -469,7 +473,7 @@ class RdbReader:
         return read_stream(self, code)
 
     def _is_document(self) -> bool:
-        """Of the module's value that comes next: its number is a length of 64 bits."""
+        """Return whether the next module value is a readable JSON document, by peeking at its 64-bit module ID."""
         return int.from_bytes(self.source.peek(9)[1:], "big") in rdb_documents.READABLE
 
     def _document(self) -> Iterator[bytes]:
@@ -483,9 +487,9 @@ class RdbReader:
             raise self.source.wrong(error.message) from error
         yield text
 
-    # ------------------------------------------------------------ what is passed over
+    # ------------------------------------------------------------ skipped data
     def _module_fields(self) -> bool:
-        """Whether there was anything but the integer 0."""
+        """Skip the fields of a module value. Return whether any of them was not the integer 0."""
         used = False
         while (form := self.length()) != 0:
             used |= form > 2
@@ -517,5 +521,5 @@ _MODULE_LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz01
 
 
 def _module_name(number: int) -> str:
-    """A module's nine letters, of six bits each above ten bits of version."""
+    """Decode a module's 9-character name, stored at six bits per character above the ten version bits."""
     return "".join(_MODULE_LETTERS[number >> shift & 63] for shift in range(58, 9, -6))

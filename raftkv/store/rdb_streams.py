@@ -1,4 +1,5 @@
-"""A stream as Redis 7.0 writes it down: its tree of listpacks, and its consumer groups. Older versions do not read it.
+"""Writes a stream in the Redis 7.0 RDB format: listpack nodes, then consumer groups. Older Redis versions cannot read
+it.
 
 Source: rdb.c and t_stream.c of Redis. The reader is :mod:`raftkv.store.stream_files`.
 """
@@ -15,16 +16,16 @@ from raftkv.store.listpack import element, integer, listpack
 from raftkv.store.stream import Block, Id, Stream
 
 STREAM: Final = 19
-"""Its type in RDB files."""
+"""The RDB type number of a stream."""
 SAME_FIELDS: Final = 2
-"""Flag of an entry that has the field names with which its listpack begins."""
+"""The flag of an entry whose field names equal those of its listpack's master entry."""
 
 _Length = Callable[[int], bytes]
 _U64: Final = 1 << 64
 
 
 def parts(stream: Stream, length: _Length) -> list[bytes]:
-    """All of it; ``length`` writes a number as RDB files have them."""
+    """Serialize a stream. ``length`` is the function that encodes an RDB length."""
 
     def numbers(*ids: Id) -> Iterator[bytes]:
         for one in ids:
@@ -43,7 +44,7 @@ def parts(stream: Stream, length: _Length) -> list[bytes]:
 
 
 def node(block: Block) -> bytes:
-    """A block as a listpack, in which ids are differences to the first one."""
+    """Encode a block as a listpack, with IDs stored as deltas from the block's first ID."""
     first = struct.unpack(">QQ", block.first)
     rows = [integer(block.live), integer(0), integer(len(block.fields)), *map(element, block.fields), integer(0)]
     for entry_id, words in block.entries(0, block.live):

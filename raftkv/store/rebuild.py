@@ -1,4 +1,6 @@
-"""A key as the commands that make it again, in Redis as in raftkv. They may be repeated: what was there is replaced."""
+"""Converts keys into commands that recreate them in raftkv or Redis. Repeating a key's commands is safe, because they
+replace the key.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ from raftkv.store.stream_files import remade, with_key, within_limits
 
 PIECE_ELEMENTS_MAX: Final = 512
 PIECE_BYTES_MAX: Final = 1 << 20
-"""A container is made by commands of about so much each; one element may be larger."""
+"""The approximate size limit of one command that fills a container. A single element may exceed it."""
 
 SINGLE: Final = ("string", TYPE_NAME)
 """Types whose one element is the whole value."""
@@ -22,24 +24,25 @@ _ADD: Final = {"list": b"RPUSH", "set": b"SADD", "hash": b"HSET", "zset": b"ZADD
 
 
 class Piece(NamedTuple):
-    """A key, or a part of a large container."""
+    """A whole key, or one part of a large container."""
 
     database: int
     key: bytes
     kind: str
-    """string, list, set, hash, zset, stream, ReJSON-RL: what TYPE answers."""
+    """The name that TYPE reports: string, list, set, hash, zset, stream or ReJSON-RL."""
     elements: list[Any]
-    """string: one, the value. list and set: bytes. hash: (field, value). zset: (member, score). stream: the words of a
-    command without the key. ReJSON-RL: one, the text."""
+    """The contents: a single value for a string or document, bytes for a list or set, (field, value) for a hash,
+    (member, score) for a sorted set, and commands without their key for a stream.
+    """
     expire_at_ms: int | None = None
     first: bool = True
     last: bool = True
 
 
 def commands(piece: Piece) -> Iterator[list[bytes]]:
-    """What makes the key, or adds this part to it.
+    """Yield the commands that create the key or add this piece to it.
 
-    The key is visible without its last parts, and its expiry, meanwhile.
+    Until the last piece is applied, the key is visible in incomplete form and without its TTL.
     """
     key, elements = piece.key, piece.elements
     if piece.kind == "string":
@@ -59,7 +62,7 @@ def commands(piece: Piece) -> Iterator[list[bytes]]:
 
 
 def index_commands(database: Database) -> list[list[bytes]]:
-    """What makes the indexes over its documents."""
+    """Return the commands that recreate a database's JSON indexes."""
     found = definitions_of(database.collections)
     return [[b"JSON.INDEX", b"ADD", name, path, b"PREFIX", prefix] for name, prefix, path in found]
 
@@ -73,13 +76,13 @@ def _words(kind: str, elements: Sequence[Any]) -> Sequence[bytes]:
 
 
 def score_text(score: float) -> bytes:
-    """The shortest text that gives the score back: ``3``, ``0.1``, ``1e+17``, ``inf``."""
+    """Return the shortest text that parses back to the score: ``3``, ``0.1``, ``1e+17``, ``inf``."""
     text = repr(score)
     return text.removesuffix(".0").encode()
 
 
 def elements_of(value: Any) -> list[Any]:
-    """A stored value as the elements of a :class:`Piece`."""
+    """Convert a stored value to the elements of a :class:`Piece`."""
     kind = type_name(value)
     if kind == "string":
         return [value]
@@ -93,20 +96,20 @@ def elements_of(value: Any) -> list[Any]:
 
 
 def element_bytes(element: Any) -> int:
-    """Bytes of data in one element; a score counts 8."""
+    """Return the data size of one element in bytes. A score counts as 8."""
     if isinstance(element, bytes):
         return len(element)
     return sum(len(part) if isinstance(part, bytes) else 8 for part in element)
 
 
 def pieces(number: int, database: Database) -> Iterator[Piece]:
-    """All live keys of a database, in its order."""
+    """Yield the pieces of all unexpired keys of a database, in iteration order."""
     for key, value, expire_at_ms in live(database):
         yield from cut(Piece(number, key, type_name(value), elements_of(value), expire_at_ms))
 
 
 def live(database: Database) -> Iterator[tuple[bytes, Any, int | None]]:
-    """(key, value, expiry in ms or None) of all that has not expired at the keyspace's time."""
+    """Yield (key, value, deadline in ms or None) for each key that has not expired by the keyspace's clock."""
     for key, value in database.items():
         expire_at_ms = database.expire_at(key)
         if expire_at_ms is not None or key not in database.expiries:
@@ -114,7 +117,7 @@ def live(database: Database) -> Iterator[tuple[bytes, Any, int | None]]:
 
 
 def cut(piece: Piece) -> Iterator[Piece]:
-    """The same in parts of about PIECE_BYTES_MAX."""
+    """Split a piece into pieces of at most PIECE_ELEMENTS_MAX elements and about PIECE_BYTES_MAX bytes."""
     elements = piece.elements
     if piece.kind == "string" or len(elements) <= 1:
         yield piece

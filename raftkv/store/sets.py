@@ -1,13 +1,13 @@
-"""The set type: a list of members, and where in it each one stands.
+"""The set type: a list of members plus a dict of their positions.
 
-A hash table alone cannot answer SPOP in O(1) without depending on hash order, which differs between
-processes. Here the order is that of a list which only add and discard change, so it is the same on every
-replica that applied the same commands, and "the member number i" is a look-up. The order is therefore
-part of the state: a snapshot writes members in it, and :meth:`IndexedSet.from_members` restores it.
+A hash table alone cannot serve SPOP in O(1) without depending on hash order, which differs between processes. Here the
+order is that of a list changed only by add and discard, so it is the same on every replica that applied the same
+commands, and the i-th member is one lookup away. The order is therefore part of the state: snapshots preserve it, and
+:meth:`IndexedSet.from_members` restores it.
 
 * add: append to the list;
 * discard: move the last member into the hole, so that nothing else moves;
-* random member: :meth:`IndexedSet.at` of a number that the caller drew.
+* random member: call :meth:`IndexedSet.at` with a position that the caller drew.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class IndexedSet:
 
     @classmethod
     def from_members(cls, members: Iterable[bytes]) -> IndexedSet:
-        """A set of ``members`` in their order; of duplicates the first counts."""
+        """Create a set of ``members`` in their given order, keeping the first of any duplicates."""
         made = cls()
         made._members = list(unique(members))
         numbered = zip(made._members, count(), strict=False)
@@ -38,11 +38,11 @@ class IndexedSet:
         return made
 
     def frame(self) -> list[object]:
-        """The objects that it is made of, without members and numbers."""
+        """Return the container objects of the set, excluding members and positions, for memory measurement."""
         return [self, self._members, self._positions]
 
     def copy(self) -> IndexedSet:
-        """An independent set with the same members in the same order."""
+        """Return an independent set with the same members in the same order."""
         made = IndexedSet()
         made._members = self._members.copy()
         made._positions = self._positions.copy()
@@ -50,7 +50,7 @@ class IndexedSet:
 
     # ---------------------------------------------------------------- change
     def add(self, member: bytes) -> bool:
-        """Put ``member`` last; False if it was there already."""
+        """Append ``member``. Return False if it was already present."""
         if member in self._positions:
             return False
         self._positions[member] = len(self._members)
@@ -58,7 +58,7 @@ class IndexedSet:
         return True
 
     def update(self, members: Iterable[bytes]) -> int:
-        """Add each of ``members`` in turn; how many were new."""
+        """Add members in order and return the number that were new."""
         positions, listed = self._positions, self._members
         before = len(listed)
         for member in members:
@@ -68,7 +68,7 @@ class IndexedSet:
         return len(listed) - before
 
     def discard(self, member: bytes) -> bool:
-        """Remove ``member``, the last member taking its place; False if it was not there."""
+        """Remove ``member``, moving the last member into its position. Return False if it was absent."""
         position = self._positions.pop(member, None)
         if position is None:
             return False
@@ -90,35 +90,35 @@ class IndexedSet:
 
     # ---------------------------------------------------------------- look-up
     def at(self, position: int) -> bytes:
-        """The member at ``position``, in ``range(len(self))``; raises IndexError beyond it."""
+        """Return the member at ``position``. Raises IndexError if the position is out of range."""
         return self._members[position]
 
     @property
     def index(self) -> Mapping[bytes, int]:
-        """Member to position. Read only: for membership tests in a loop, without a Python call for each."""
+        """The read-only mapping from member to position. Loops use it to test membership without a Python
+        method call.
+        """
         return self._positions
 
     def scan(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
-        """At most ``count`` (at least 1) members, and the cursor of the next call; 0 begins a scan and ends it.
+        """Return the next cursor and up to ``count`` members (``count`` >= 1). Cursor 0 starts and ends a scan.
 
-        A cursor above 0 says that the positions below it are still to be visited. The scan goes from the end
-        of the list to its beginning, because that keeps one promise whatever is added or removed between two
-        calls: *a member that is present during the whole scan, and was not returned yet, stands below the
-        cursor*. To begin with all of them do. An addition moves nobody. A removal at position p moves one
-        member, the last, to p:
+        A positive cursor means that the positions below it are still unvisited. The scan runs from the end of the list
+        to the start, which preserves this invariant under any changes between calls: *a member that is present
+        throughout the scan and has not been returned yet is below the cursor*. Initially all members are. An addition
+        moves no member. A removal at position p moves only the last member, to p:
 
-        * p below the cursor: whoever moves there stands below the cursor; if it was returned before, it will
-          be returned again, which SCAN allows;
-        * p at or above the cursor: the last member stood at or above p, so it was above the cursor before
-          (returned, or added since the scan began), and that it stays above loses nobody.
+        * If p is below the cursor, the moved member ends up below the cursor. It may be returned a second time, which
+          SCAN allows.
+        * If p is at or above the cursor, the last member was too. It was already returned or was added after the scan
+          began, so nothing is missed.
 
-        A scan in the other direction would lose members: the last, not visited yet, moves into a hole behind
-        the cursor. When the list became shorter than the cursor says, nothing stands between its end and the
-        cursor, and clipping the cursor to the length is safe. The cursor is a plain number of positions, so
-        that it means the same on every replica and survives a restart.
+        A forward scan would miss members, because the unvisited last member could move into a hole behind the cursor.
+        If the list has shrunk below the cursor, no members lie in between, so clamping the cursor to the length is
+        safe. The cursor is a plain position, so it means the same on every replica and survives a restart.
 
-        The promise holds for one set that changes in place. A command that replaces the whole value
-        (SUNIONSTORE over it, DEL and SADD) gives the members new positions.
+        The invariant holds only while the set is modified in place. A command that replaces the whole value
+        (SUNIONSTORE, or DEL and SADD) assigns new positions.
         """
         end = min(cursor, len(self._members)) if cursor else len(self._members)
         start = max(0, end - count)
@@ -134,7 +134,7 @@ class IndexedSet:
         return iter(self._members)
 
     def __eq__(self, other: object) -> bool:
-        """Equal members in equal order: two sets that differ in order answer SPOP differently."""
+        """Compare members and their order. Sets that differ only in order give different SPOP results."""
         return self._members == other._members if isinstance(other, IndexedSet) else NotImplemented
 
     __hash__ = None  # type: ignore[assignment]  # mutable, as the built-in set

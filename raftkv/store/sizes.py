@@ -1,7 +1,7 @@
-"""Sizes of values that are the same on every replica, computed from lengths.
+"""Deterministic value sizes, computed from lengths so that all replicas agree.
 
-Log entries depend on these numbers (:mod:`raftkv.machine.expiry`, :mod:`raftkv.machine.growth`), so changing one takes a
-new cluster version. What a value really takes in this process is in :mod:`raftkv.store.weights`.
+Log entries depend on these numbers (:mod:`raftkv.machine.expiry`, :mod:`raftkv.machine.growth`), so changing one
+requires a new cluster version. :mod:`raftkv.store.weights` measures the actual memory use in this process.
 """
 
 from __future__ import annotations
@@ -13,26 +13,26 @@ from raftkv.store.kinds import kind_of
 from raftkv.store.stream import Stream
 
 KEY_BYTES: Final = 160
-"""What a key takes beside its name and the contents of its value."""
+"""The fixed overhead of a key, excluding its name and the contents of its value."""
 ELEMENTS_PER_UNIT: Final = 32
 _BYTES_PER_UNIT: Final = {bytes: 16 * 1024, Document: 2048}
-"""For the types whose length is in bytes."""
+"""The bytes per unit of freeing work, for the types whose ``len`` is in bytes."""
 _ELEMENT_BYTES: Final = {"list": 48, "hash": 120, "set": 120, "zset": 136}
 _PENDING_BYTES: Final = 56
 
 
 def freeing_work(value: Any) -> int:
-    """How long it takes to remove a key with this value, in units of one small key."""
+    """Return the work of deleting a key with this value, in units of one small key."""
     return 1 + len(value) // _BYTES_PER_UNIT.get(type(value), ELEMENTS_PER_UNIT)
 
 
 def is_container(value: Any) -> bool:
-    """Whether ``value`` has an :func:`element_bytes`."""
+    """Return whether ``value`` has elements that :func:`element_bytes` counts."""
     return value is not None and type(value) is not bytes and type(value) is not Document
 
 
 def direct_bytes(key: bytes, value: Any) -> int:
-    """The part of a key's size that is known without visiting elements; 0 for a missing key."""
+    """Return the part of a key's size that is known without visiting its elements, or 0 for a missing key."""
     if value is None:
         return 0
     size = KEY_BYTES + len(key)
@@ -42,7 +42,9 @@ def direct_bytes(key: bytes, value: Any) -> int:
 
 
 def element_bytes(value: Any) -> int:
-    """The rest of a key's size. Takes time in proportion to the number of elements."""
+    """Return the part of a key's size that :func:`direct_bytes` omits. Takes time proportional to the number of
+    elements.
+    """
     if not is_container(value):
         return 0
     kind = kind_of(value).name
@@ -53,5 +55,5 @@ def element_bytes(value: Any) -> int:
 
 
 def total_bytes(key: bytes, value: Any) -> int:
-    """The size of a key with its value."""
+    """Return the full size of a key and its value."""
     return direct_bytes(key, value) + element_bytes(value)

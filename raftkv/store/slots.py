@@ -12,7 +12,7 @@ SLOTS: Final = 16384
 
 
 def key_slot(key: bytes) -> int:
-    """The slot of ``key``, in ``range(SLOTS)``. Only what is inside the first ``{...}`` counts, if not empty."""
+    """Return the hash slot of ``key``. If the first ``{...}`` in the key is non-empty, only its content is hashed."""
     if b"{" in key:
         start = key.find(b"{") + 1
         end = key.find(b"}", start)

@@ -1,19 +1,19 @@
-"""The stream type: entries of fields and values, in the order of their ids, which only grow.
+"""The stream type: entries of field-value pairs, ordered by strictly increasing ID.
 
-An id is 16 bytes, milliseconds and a sequence number, so that ids compare as bytes do.
+An ID is 16 bytes (milliseconds and sequence number, big-endian), so IDs compare as byte strings.
 
-Entries stand in blocks. Of each the block has a row in ``rows`` (its id, and where it ends) and its words in ``data``,
-in the form in which commands are sent, so that :func:`raftkv.fast.parse` reads many at once. Field names are written
-only where they differ from those that the block began with. An entry so takes 20 bytes and what is in it.
+Entries are stored in blocks. Each entry has a row in ``rows`` (its ID and end offset) and its fields and values in
+``data``, encoded as a RESP command so that :func:`raftkv.fast.parse` can decode many at once. Field names are stored
+only if they differ from those of the block's first entry. An entry thus costs 20 bytes plus its content.
 
-* append: at the end of the last block;
-* look-up: a search in the list of blocks, and one in the rows of a block;
-* trim: whole blocks leave, and the beginning of one;
-* delete: the rest of one block moves.
+* append: add to the last block;
+* lookup: binary search over the blocks, then over the rows of one block;
+* trim: drop whole blocks, then the front of one block;
+* delete: shift the rest of one block.
 
-A block ends where Redis would begin a new node of its tree, because what ``MAXLEN ~`` removes depends on that. For the
-same reason it counts the bytes that Redis would need, also of entries that are deleted. So blocks are a part of the value:
-two streams with the same entries may differ in them.
+A block ends where Redis would start a new radix tree node, because that determines what ``MAXLEN ~`` removes. For the
+same reason, a block tracks the size that its listpack would have in Redis, including deleted entries. Block boundaries
+are therefore part of the value: two streams with the same entries may differ in them.
 """
 
 from __future__ import annotations
@@ -34,65 +34,66 @@ from raftkv.store.parts import damaged, pack_parts, unpack_parts
 
 Id: TypeAlias = bytes
 Entry: TypeAlias = tuple[Id, list[bytes]]
-"""Its id, and its fields and values in turn."""
+"""A stream entry: its ID and its alternating fields and values."""
 
 ID_MIN: Final[Id] = bytes(16)
 ID_MAX: Final[Id] = b"\xff" * 16
 BLOCK_ENTRIES: Final = 100
-"""Redis' default of ``stream-node-max-entries``,"""
+"""The maximum entries per block, equal to the default ``stream-node-max-entries`` of Redis."""
 BLOCK_BYTES: Final = 4096
-"""and of ``stream-node-max-bytes``."""
+"""The maximum size of a block, equal to the default ``stream-node-max-bytes`` of Redis."""
 
 _ID: Final = Struct(">QQ")
 _COUNTS: Final = Struct(">16sQQ")
-"""Of a stream: the last id that was given, entries, entries that were ever added."""
+"""A stream's counters: the last generated ID, the current length and the number of entries ever added."""
 _HEAD: Final = Struct(">16sIII")
-"""Of a block: the last id in it, deleted or not; its bytes in Redis; entries ever put here; bytes of ``data`` that were cut
-off in front."""
+"""A block's header: its last ID (even if deleted), its size in Redis, the number of entries ever appended, and the
+number of bytes trimmed from the front of ``data``.
+"""
 _ROW: Final = Struct(">16sI")
-"""Of an entry: its id, and where its words end, counted as if nothing had been cut off."""
+"""An entry's row: its ID and the end offset of its data, counted as if nothing had been trimmed."""
 _OWN_FIELDS: Final = 1 << 31
-"""Added to that end: the entry has field names of its own."""
+"""The flag in a row's end offset that marks an entry with its own field names."""
 _KEY: Final = itemgetter(0)
 _BLOCKS: Final = Struct("<I")
 _STREAM_BYTES: Final = 400
 _BLOCK_BYTES_BESIDE: Final = 260
-"""Objects around the bytes, on a 64-bit machine."""
+"""The object overhead of a block on a 64-bit machine. _STREAM_BYTES is the same for a stream."""
 
 
 def id_of(ms: int, sequence: int) -> Id:
-    """The id of two numbers of 64 bits."""
+    """Build an ID from its two unsigned 64-bit parts."""
     return _ID.pack(ms, sequence)
 
 
 def id_text(entry_id: Id) -> bytes:
-    """As clients see it: ``1700000000000-0``."""
+    """Format an ID for clients, as in ``1700000000000-0``."""
     return b"%d-%d" % _ID.unpack(entry_id)
 
 
 def id_after(entry_id: Id) -> Id | None:
-    """The next id there can be; None after the last one."""
+    """Return the next possible ID, or None for ID_MAX."""
     return None if entry_id == ID_MAX else (int.from_bytes(entry_id, "big") + 1).to_bytes(16, "big")
 
 
 def id_before(entry_id: Id) -> Id | None:
-    """The id before; None before the first one."""
+    """Return the previous possible ID, or None for ID_MIN."""
     return None if entry_id == ID_MIN else (int.from_bytes(entry_id, "big") - 1).to_bytes(16, "big")
 
 
 class Block(NamedTuple):
-    """Neighbouring entries."""
+    """A run of consecutive entries, corresponding to one listpack node in Redis."""
 
     first: Id
-    """The id that it began with."""
+    """The ID of the first entry that was appended, even if it has been deleted."""
     fields: tuple[bytes, ...]
-    """Field names of the entry that it began with."""
+    """The field names of the first entry that was appended."""
     rows: bytearray
     data: bytearray
 
     @classmethod
     def begin(cls, entry_id: Id, fields: tuple[bytes, ...]) -> Block:
-        """One without an entry."""
+        """Create an empty block for an entry with this ID and these field names."""
         size = listpack.FRAME_BYTES + 3 * listpack.integer_bytes(0) + listpack.integer_bytes(len(fields))
         rows = bytearray(_HEAD.pack(entry_id, size + sum(map(listpack.element_bytes, fields)), 0, 0))
         return cls(entry_id, fields, rows, bytearray())
@@ -102,21 +103,21 @@ class Block(NamedTuple):
 
     @property
     def live(self) -> int:
-        """How many entries are here."""
+        """The number of entries currently in the block."""
         return (len(self.rows) - _HEAD.size) // _ROW.size
 
     @property
     def last(self) -> Id:
-        """The newest id that was put here, also when it was deleted."""
+        """The newest ID appended to the block, even if that entry was deleted."""
         return bytes(self.rows[:16])
 
     def full_for(self, words: Sequence[bytes]) -> bool:
-        """Whether Redis would begin a new node for such an entry."""
+        """Return whether Redis would start a new node for an entry with these fields and values."""
         _, size, taken, _ = _HEAD.unpack_from(self.rows)
         return bool(taken >= BLOCK_ENTRIES or size + sum(map(len, words)) >= BLOCK_BYTES)
 
     def append(self, entry_id: Id, words: Sequence[bytes], *, legacy: bool = False) -> None:
-        """Put an entry behind all others."""
+        """Append an entry to the block."""
         own = tuple(words[::2]) != self.fields
         self.data.extend(encode_command(words if own else words[1::2]))
         _, size, taken, gone = _HEAD.unpack_from(self.rows)
@@ -125,7 +126,7 @@ class Block(NamedTuple):
         self.rows.extend(_ROW.pack(entry_id, gone + len(self.data) + own * _OWN_FIELDS))
 
     def _redis_bytes(self, entry_id: Id, words: Sequence[bytes], *, own: bool, legacy: bool) -> int:
-        """Flags, the difference to the first id, the words, and how many elements all that is."""
+        """Return an entry's size in a Redis listpack: flags, ID delta, fields and values, and element count."""
         (ms, sequence), (first_ms, first_sequence) = _ID.unpack(entry_id), _ID.unpack(self.first)
         count = len(words) // 2
         numbers = [0, _signed(ms - first_ms), _signed(sequence - first_sequence), 2 * count + 4 if own else count + 3]
@@ -138,7 +139,9 @@ class Block(NamedTuple):
         )
 
     def checked(self) -> int:
-        """How many entries are here. Raises InvariantError when that cannot be, as in a damaged snapshot."""
+        """Validate the block's sizes and return its number of entries. Raises InvariantError if the block is
+        corrupt.
+        """
         live = self.live
         if (
             len(self.rows) != _HEAD.size + live * _ROW.size
@@ -150,7 +153,7 @@ class Block(NamedTuple):
 
     # ------------------------------------------------------------ look-up
     def place(self, entry_id: Id) -> int:
-        """How many entries have a smaller id."""
+        """Return the number of entries whose ID is smaller than ``entry_id``."""
         rows, low, high = self.rows, 0, self.live
         if not high or rows[_HEAD.size : _HEAD.size + 16] >= entry_id:
             return 0
@@ -170,14 +173,16 @@ class Block(NamedTuple):
         return bytes(self.rows[at : at + 16])
 
     def _begins(self, place: int) -> int:
-        """Where in ``data`` the words of an entry begin; of the one behind the last: its length."""
+        """Return the offset in ``data`` of the entry at ``position``, or the length of ``data`` for the position after
+        the last entry.
+        """
         if not place:
             return 0
         end: int = _ROW.unpack_from(self.rows, _HEAD.size + (place - 1) * _ROW.size)[1]
         return end % _OWN_FIELDS - int(_HEAD.unpack_from(self.rows)[3])
 
     def entries(self, start: int, stop: int) -> list[Entry]:
-        """Those at some places."""
+        """Decode the entries at positions ``start`` to ``stop``, exclusive."""
         if start >= stop:
             return []
         size = len(self.data)
@@ -215,12 +220,14 @@ class Block(NamedTuple):
 
 
 def _signed(number: int) -> int:
-    """As 64 bits with a sign hold it."""
+    """Wrap a number to a signed 64-bit integer."""
     return (number + (1 << 63)) % (1 << 64) - (1 << 63)
 
 
 class Stream:
-    """Entries by id. It may be empty: what it has given out and who has read it still counts."""
+    """A stream of entries with its consumer groups. An empty stream still exists, and keeps its last ID and
+    its groups.
+    """
 
     __slots__ = ("_counts", "blocks", "deleted_id", "groups")
 
@@ -228,11 +235,11 @@ class Stream:
         self.blocks: list[Block] = []
         self._counts = bytearray(_COUNTS.size)
         self.deleted_id = ID_MIN
-        """The highest id that was deleted, and not just trimmed."""
+        """The highest ID removed by XDEL. Trimming does not affect it."""
         self.groups: dict[bytes, Group] = {}
 
     def copy(self) -> Stream:
-        """An independent stream with the same contents."""
+        """Return an independent stream with the same contents."""
         made = Stream()
         made.blocks = [block.copy() for block in self.blocks]
         made._counts = self._counts.copy()
@@ -248,11 +255,11 @@ class Stream:
             yield from block.entries(0, block.live)
 
     def frame(self) -> list[object]:
-        """The objects that it is made of, without blocks and groups."""
+        """Return the container objects of the stream, excluding blocks and groups, for memory measurement."""
         return [self, self.blocks, self._counts, self.groups]
 
     def memory(self) -> int:
-        """About how many bytes it takes, by what is in it: the same on every replica."""
+        """Return the approximate size in bytes. It depends only on the contents, so it is the same on every replica."""
         blocks = sum([len(block.rows) + len(block.data) for block in self.blocks])
         groups = sum([group.memory() for group in self.groups.values()])
         return _STREAM_BYTES + _BLOCK_BYTES_BESIDE * len(self.blocks) + blocks + groups
@@ -267,7 +274,9 @@ class Stream:
 
     # ------------------------------------------------------------ snapshots
     def pack(self) -> bytes:
-        """All of it, blocks as they are. Field names stand only where they differ from those of the block before."""
+        """Serialize the stream, preserving its blocks. Field names are written only if they differ from the previous
+        block's.
+        """
         parts: list[bytes | bytearray] = [bytes(self._counts) + self.deleted_id, _BLOCKS.pack(len(self.blocks))]
         fields: tuple[bytes, ...] = ()
         for block in self.blocks:
@@ -279,7 +288,9 @@ class Stream:
 
     @classmethod
     def unpack(cls, raw: bytes) -> Stream:
-        """Raises InvariantError, ValueError or struct.error when it is damaged."""
+        """Deserialize the output of :meth:`pack`. Raises InvariantError, ValueError or struct.error if the data is
+        corrupt.
+        """
         (head, count, *rest), _ = unpack_parts(raw)
         made = cls()
         made._counts[:], made.deleted_id = head[: _COUNTS.size], head[_COUNTS.size :]
@@ -291,11 +302,13 @@ class Stream:
         for name, group in zip(rest[end::2], rest[end + 1 :: 2], strict=True):
             made.groups[name] = Group.unpack(group)
         if len(head) != _COUNTS.size + len(ID_MIN) or sum(block.checked() for block in made.blocks) != len(made):
-            raise damaged("a stream has other entries than it says")
+            raise damaged("a stream's entries do not match its declared length")
         return made
 
     def digested(self) -> Iterator[bytes]:
-        """What stands for the stream in digests: block by block, because all of it may be gigabytes."""
+        """Yield the byte strings that represent the stream in digests. Blocks are hashed separately, since a stream may
+        be gigabytes.
+        """
         yield bytes(self._counts) + self.deleted_id
         for block in self.blocks:
             yield block.first + xxh3_128_digest(block.rows) + xxh3_128_digest(block.data)
@@ -304,19 +317,21 @@ class Stream:
             yield name
             yield self.groups[name].pack()
 
-    # ------------------------------------------------------------ numbers
+    # ------------------------------------------------------------ counters
     @property
     def last_id(self) -> Id:
-        """The newest id that was given."""
+        """The last generated ID, which the next entry's ID must exceed."""
         return bytes(self._counts[:16])
 
     @property
     def added(self) -> int:
-        """How many entries there ever were."""
+        """The number of entries ever added."""
         return int(_COUNTS.unpack_from(self._counts)[2])
 
     def set_counts(self, last_id: Id, added: int) -> None:
-        """Take others than those that came to be. Without an entry, ids may go back: nothing of the old ones may stay."""
+        """Override the last ID and the entries-added counter. An empty stream drops its blocks, because its IDs may go
+        backwards.
+        """
         if not len(self):
             self.blocks.clear()
         _COUNTS.pack_into(self._counts, 0, last_id, len(self), added)
@@ -327,20 +342,24 @@ class Stream:
 
     @property
     def first_entry_id(self) -> Id:
-        """Of the oldest entry; ID_MIN without one."""
+        """The ID of the oldest entry, or ID_MIN if the stream is empty."""
         return next((block.id_at(0) for block in self.blocks if block.live), ID_MIN)
 
     @property
     def last_entry_id(self) -> Id:
-        """Of the newest entry; ID_MIN without one."""
+        """The ID of the newest entry, or ID_MIN if the stream is empty."""
         return next((block.id_at(block.live - 1) for block in reversed(self.blocks) if block.live), ID_MIN)
 
     def has_deleted_from(self, entry_id: Id) -> bool:
-        """Whether an entry between others was deleted there or later, so that those up to now cannot be counted."""
+        """Return whether XDEL left a gap at or after ``entry_id``, which makes counting the entries from there
+        impossible.
+        """
         return len(self) > 0 and self.deleted_id >= max(entry_id, self.first_entry_id)
 
     def position_of(self, entry_id: Id) -> int:
-        """How many entries there ever were up to this one, where that is certain; else UNKNOWN."""
+        """Return the number of entries ever added up to and including ``entry_id``, or UNKNOWN if it cannot be
+        determined.
+        """
         last_id, length, added = _COUNTS.unpack_from(self._counts)
         if not added:
             return 0
@@ -353,16 +372,16 @@ class Stream:
 
     # ------------------------------------------------------------ change
     def append(self, entry_id: Id, words: Sequence[bytes], *, legacy: bool = False) -> None:
-        """Add an entry, whose id must be above :attr:`last_id`.
+        """Append an entry, whose ID must be greater than :attr:`last_id`.
 
-        ``legacy`` keeps a mistake of cluster versions before 4, which decides where blocks end: an id that is 2**63 ms
-        or more after its block's first one is counted as too few bytes.
+        ``legacy`` reproduces a bug of cluster versions before 4 that affects block boundaries: the size of an entry is
+        undercounted if its ID is 2**63 ms or more after the block's first ID.
         """
         blocks, fields = self.blocks, tuple(words[::2])
         if not blocks:
             blocks.append(Block.begin(entry_id, fields))
         elif blocks[-1].full_for(words):
-            before = blocks[-1] = blocks[-1].copy()  # without the room that it had for more
+            before = blocks[-1] = blocks[-1].copy()  # copying drops the spare capacity
             blocks.append(Block.begin(entry_id, before.fields if fields == before.fields else fields))
         blocks[-1].append(entry_id, words, legacy=legacy)
         _, length, added = _COUNTS.unpack_from(self._counts)
@@ -383,9 +402,10 @@ class Stream:
         return True
 
     def trim_to_length(self, most: int, limit: int | None = None) -> int:
-        """Remove the oldest entries until ``most`` are left; how many that were.
+        """Remove the oldest entries until ``max_length`` remain. Return the number removed.
 
-        With a ``limit`` only blocks as a whole, so that a few more may stay, and no more entries than that (0: any number).
+        With a ``limit``, only whole blocks are removed, so a few extra entries may remain, and at most ``limit``
+        entries are removed (0 means no maximum).
         """
         left, gone = len(self), 0
         for block in self.blocks:
@@ -396,7 +416,7 @@ class Stream:
         return self._trim(gone, max(left - most, 0) if limit is None else 0)
 
     def trim_below(self, entry_id: Id, limit: int | None = None) -> int:
-        """Remove entries with smaller ids; otherwise as :meth:`trim_to_length`."""
+        """Remove the entries with IDs below ``entry_id``. ``limit`` and the result are as in :meth:`trim_to_length`."""
         removed = gone = 0
         for block in self.blocks:
             if block.last >= entry_id or (limit and removed + block.live > limit):
@@ -417,11 +437,11 @@ class Stream:
 
     # ------------------------------------------------------------ look-up
     def _number(self, entry_id: Id) -> int:
-        """Of the block in which the entry would be; 0 if it would be before all."""
+        """Return the index of the block that would contain ``entry_id``, or 0 if the ID precedes all blocks."""
         return max(bisect_right(self.blocks, entry_id, key=_KEY) - 1, 0)
 
     def get(self, entry_id: Id) -> list[bytes] | None:
-        """Fields and values of an entry."""
+        """Return the fields and values of an entry, or None if it does not exist."""
         found = self.between(entry_id, entry_id, 1)
         return found[0][1] if found else None
 
@@ -433,7 +453,9 @@ class Stream:
         return place < block.live and block.id_at(place) == entry_id
 
     def between(self, low: Id, high: Id, count: int | None = None, *, reverse: bool = False) -> list[Entry]:
-        """At most ``count`` entries from ``low`` to ``high``, both included; from the end on with ``reverse``."""
+        """Return up to ``count`` entries with IDs from ``low`` to ``high`` inclusive, newest first if ``reverse`` is
+        set.
+        """
         blocks, found = self.blocks, list[Entry]()
         if low > high or not blocks:
             return found

@@ -1,6 +1,7 @@
-"""A stream as the commands that make it again, without its key: of one that is here, or as an RDB file has it.
+"""Converts a stream, in memory or in an RDB file, into the commands that recreate it. The commands omit their key.
 
-The commands are those that Redis writes into its append-only files. What was delivered and is deleted they leave out.
+They are the same commands that Redis writes to its append-only files. Pending entries whose stream entry was deleted
+are lost.
 """
 
 from __future__ import annotations
@@ -14,31 +15,31 @@ from raftkv.store.rdb_streams import SAME_FIELDS
 from raftkv.store.stream import ID_MIN, Id, Stream, id_of, id_text
 
 Words: TypeAlias = tuple[bytes, ...]
-"""A command without its key."""
+"""The arguments of a command, without its key."""
 
 BEFORE_7, REDIS_7_0, REDIS_7_2, REDIS_8_6, REDIS_8_8 = 15, 19, 21, 26, 27
-"""Types in RDB files."""
+"""The RDB type numbers of streams, by the Redis version that introduced them."""
 NOBODY: Final = b""
-"""The consumer of entries that were given back with XNACK; Redis shows them so."""
+"""The empty consumer name under which Redis shows entries released with XNACK."""
 PRODUCERS: Final = "ids of idempotent producers"
 _U64: Final = 1 << 64
 _ID_BYTES: Final = 16
 _COUNTER_MAX: Final = (1 << 63) - 1
 _COUNTER_POSITIONS: Final = {b"XSETID": 3, b"XGROUP": 5, b"XCLAIM": 8}
-"""Where the value of ENTRIESADDED, ENTRIESREAD and RETRYCOUNT is in the commands that this module writes."""
+"""The argument positions of the ENTRIESADDED, ENTRIESREAD and RETRYCOUNT values in this module's commands."""
 
 
 def with_key(words: Words, key: bytes) -> list[bytes]:
-    """The whole command."""
+    """Insert the key into a command."""
     at = 2 if words[0] == b"XGROUP" else 1
     return [*words[:at], key, *words[at:]]
 
 
 def within_limits(words: Words) -> Words:
-    """The command with its values lowered to what a command may set.
+    """Clamp a command's values to the range that the command accepts.
 
-    A stream's counters keep growing after a command has set them to the maximum, and XSETID can move its last id below
-    the highest deleted one.
+    This is needed because a stream's counters keep growing after a command sets them to the maximum, and XSETID can
+    move the last ID below the highest deleted ID.
     """
     if words[0] == b"XSETID" and len(words) > 5:
         words = (*words[:5], min(words[1], words[5], key=lambda text: [*map(int, text.split(b"-"))]))
@@ -49,7 +50,7 @@ def within_limits(words: Words) -> Words:
 
 
 def remade(stream: Stream) -> Iterator[Words]:
-    """A stored stream."""
+    """Yield the commands that recreate an in-memory stream."""
     for entry_id, fields in stream:
         yield (b"XADD", id_text(entry_id), *fields)
     if not len(stream):
@@ -76,14 +77,14 @@ def _group(name: bytes, last_id: Id, read: int) -> Words:
 
 
 def claim(group: bytes, consumer: bytes, entry_id: Id, delivered_ms: int, times: int) -> Words:
-    """Makes an entry pending."""
+    """Return the XCLAIM command that recreates a pending entry."""
     words = (b"XCLAIM", group, consumer, b"0", id_text(entry_id), b"TIME", b"%d" % delivered_ms)
     return (*words, b"RETRYCOUNT", b"%d" % times, b"JUSTID", b"FORCE")
 
 
 # ------------------------------------------------------------------ RDB files
 class Reader(Protocol):
-    """What is read of an RDB file; each raises ImportedFileError."""
+    """The RDB reading methods that value readers need. Each may raise ImportedFileError."""
 
     def length(self) -> int: ...
     def string(self) -> bytes: ...
@@ -92,7 +93,9 @@ class Reader(Protocol):
 
 
 def read(reader: Reader, code: int) -> Iterator[Words]:
-    """The stream of type ``code`` that comes next. Raises PackedError, too."""
+    """Read a stream of RDB type ``code`` and yield the commands that recreate it. Raises ImportedFileError or
+    PackedError.
+    """
     entries = 0
     for _ in range(reader.length()):
         first = reader.string()
@@ -117,7 +120,7 @@ def read(reader: Reader, code: int) -> Iterator[Words]:
 
 
 def _pass_producers(reader: Reader) -> None:
-    """What XADD IDMP remembers in order to refuse duplicates."""
+    """Skip the state that XADD IDMP keeps to reject duplicates."""
     _seconds, _most = reader.length(), reader.length()
     for _ in range(reader.length()):
         reader.string()
@@ -133,7 +136,7 @@ def _id(reader: Reader) -> Id:
 
 
 def _node(first: Id, words: list[bytes]) -> Iterator[Words]:
-    """Entries of a listpack that are not marked as deleted."""
+    """Yield an XADD command for each entry of a listpack node that is not marked as deleted."""
     ms, sequence = struct.unpack(">QQ", first)
     numbers: Callable[[slice], Iterable[int]] = lambda part: map(int, words[part])  # noqa: E731 -- a name for one line
     try:
@@ -158,7 +161,7 @@ def _node(first: Id, words: list[bytes]) -> Iterator[Words]:
 
 
 def _groups(reader: Reader, code: int) -> Iterator[Words]:
-    """One group."""
+    """Read one consumer group and yield the commands that recreate it."""
     name, last_id = reader.string(), _id(reader)
     read_count = -1 if code == BEFORE_7 else (reader.length() + 1) % _U64 - 1
     yield _group(name, last_id, read_count)
@@ -168,7 +171,7 @@ def _groups(reader: Reader, code: int) -> Iterator[Words]:
         pending[entry_id] = int.from_bytes(reader.take(8), "little"), reader.length()
     for _ in range(reader.length()):
         consumer = reader.string()
-        reader.take(16 if code >= REDIS_7_2 else 8)  # when it was seen, and since 7.2 when it was active
+        reader.take(16 if code >= REDIS_7_2 else 8)  # the seen time, and since 7.2 the active time
         yield (b"XGROUP", b"CREATECONSUMER", name, consumer)
         yield from _claims(reader, name, consumer, pending)
     if code >= REDIS_8_8:

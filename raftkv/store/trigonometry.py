@@ -1,7 +1,7 @@
-"""Sine, cosine and arcsine that are the same on every machine.
+"""Deterministic sine, cosine and arcsine, which give the same result on every machine.
 
-Those of the C library may differ in the last bit from one version, or one processor, to the next. These are calculated with
-whole numbers, far more exactly than a float can tell, and rounded once.
+The C library's results can differ in the last bit between versions and processors. These functions use fixed-point
+integers with far more precision than a float, and round once.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ def _fixed(x: float) -> int:
 
 
 def _series(term: int, x: int, first: int) -> int:
-    """``term`` - its successor + ..., each the one before times x squared by the next two numbers from ``first`` on."""
+    """Sum an alternating Taylor series. Each term is the previous one times -x**2 / (n * (n + 1)), for n = first, first
+    + 2, ...
+    """
     square, found = x * x >> _BITS, 0
     while term:
         found += term
@@ -38,20 +40,20 @@ def _cos(x: int) -> int:
 
 
 def sin(x: float) -> float:
-    """Of an angle between -2 pi and 2 pi."""
+    """Return the sine of an angle between -2 pi and 2 pi."""
     return _sin(_fixed(x)) / _ONE
 
 
-@lru_cache(maxsize=16)  # a search asks for that of its own latitude again and again
+@lru_cache(maxsize=16)  # a search repeatedly needs the cosine of its center's latitude
 def cos(x: float) -> float:
-    """Of an angle between -2 pi and 2 pi."""
+    """Return the cosine of an angle between -2 pi and 2 pi."""
     return _cos(_fixed(x)) / _ONE
 
 
 def asin(y: float) -> float:
-    """Of a number between 0 and 1."""
+    """Return the arcsine of a number between 0 and 1."""
     if y == 1:
         return math.pi / 2
-    # What the C library says is right to about 53 bits; one step of Newton's method doubles that.
+    # The C library's result is accurate to about 53 bits, and one Newton step doubles that.
     angle = _fixed(math.asin(y))
     return (angle + (_fixed(y) - _sin(angle) << _BITS) // _cos(angle)) / _ONE

@@ -1,8 +1,9 @@
-"""How much memory a database takes, kept up to date while commands change it.
+"""Tracks the memory use of a database incrementally as commands change it.
 
-Its ledger knows strings to the byte, and which other values have changed. Those are weighed whole, never by a sample: one
-large element among the drawn would make a list seem a thousand times its size, and cost all other keys their lives. A
-large value that has changed only a little waits for its turn, and counts by its number of elements until then.
+The database's ``Ledger`` knows the exact size of strings and records which other values have changed. Those values are
+measured in full, never by sampling: one large sampled element could inflate a list's size a thousandfold and cause all
+other keys to be evicted. A large value that changed only slightly is queued for remeasurement, and meanwhile its size
+is scaled by its element count.
 """
 
 from __future__ import annotations
@@ -16,35 +17,37 @@ from raftkv.store.slots import SLOTS
 from raftkv.store.weights import DEADLINE_BYTES, weight_of
 
 FEW: Final = 64
-"""A value of no more elements is weighed after each change,"""
+"""Values with at most this many elements are remeasured after every change."""
 DRIFT: Final = 8
-"""and so is one whose number of elements has changed by one in so many."""
+"""A larger value is remeasured immediately once its element count has changed by 1 / DRIFT."""
 CREDIT_MAX: Final = 100_000
 
 
 class Usage:
-    """Of one database, which it gives a ledger. It is void once the database has another, as after FLUSHDB."""
+    """Tracks one database's memory use through a ``Ledger``. It becomes stale when the database's ledger is replaced,
+    as by FLUSHDB.
+    """
 
     def __init__(self, database: Database, seed: int) -> None:
         self.database = database
         self.ledger = database.ledger = Ledger(seed) if database.ledger is None else database.ledger
         self.doomed: set[bytes] = set()
-        """Keys whose eviction is on its way."""
+        """The keys whose eviction is in flight."""
         self._slot = 0 if len(self.ledger) < database.size else SLOTS
-        """From here on there are keys that the ledger does not know yet."""
+        """The next slot whose existing keys still have to be added to the ledger."""
         self._large: dict[bytes, tuple[int, int]] = {}
-        """Elements and bytes, when they were last weighed."""
+        """The (element count, size in bytes) of each large value when it was last measured."""
         self._waiting: OrderedDict[bytes, None] = OrderedDict()
         self._credit = 0
 
     @property
     def complete(self) -> bool:
-        """All keys are counted."""
+        """Whether all existing keys have been counted."""
         return self._slot == SLOTS
 
     @property
     def key_bytes(self) -> int:
-        """What a key takes beside its size in the ledger, with an equal share of the indexes over documents."""
+        """The overhead per key beyond its size in the ledger, including an equal share of the JSON indexes."""
         return self.database.key_bytes + self._indexes // max(self.database.size, 1)
 
     @property
@@ -53,24 +56,26 @@ class Usage:
 
     @property
     def used(self) -> int:
-        """Bytes, as of the last :meth:`settle`."""
+        """The bytes in use as of the last :meth:`update_sizes`."""
         database = self.database
         keys, deadlines = database.key_bytes * database.size, DEADLINE_BYTES * database.expires_count
         return self.ledger.total + keys + deadlines + self._indexes
 
     def count(self, keys: int) -> None:
-        """Go on with about so many of the keys that were there before."""
+        """Add about ``keys`` more of the pre-existing keys to the ledger."""
         while keys > 0 and self._slot < SLOTS:
             bucket = self.database.bucket(self._slot)
             for key, value in bucket.items():
                 self.ledger.stored(key, value)
             if self.database.eventual:
-                self.ledger.changed.update(bucket)  # a string there may be a counter, which takes more
+                self.ledger.changed.update(bucket)  # a string here may be a CRDT counter, which is larger
             keys -= len(bucket)
             self._slot += 1
 
     def settle(self, effort: int) -> None:
-        """Take note of what has changed, and look at ``effort`` elements, on average, of values that wait."""
+        """Account for changed values, then remeasure queued large values at an average of ``effort`` elements
+        per call.
+        """
         ledger, raw = self.ledger, self.database.raw
         for key in ledger.changed:
             value, known = raw(key), self._large.get(key)

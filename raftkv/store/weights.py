@@ -1,7 +1,7 @@
-"""How much memory a value takes in this process.
+"""Measures the actual memory use of values in this process.
 
-That depends on its past (a dict that has shrunk keeps its table), on the reads that were served (the index of a sorted
-set) and on the interpreter. So replicas differ in it, and no log entry may use it.
+The result depends on a value's history (a dict that shrank keeps its table), on the reads served (the lazy index of a
+sorted set) and on the interpreter. It therefore differs between replicas, and no log entry may depend on it.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from raftkv.store.stream import Stream
 from raftkv.store.zset import ZSet
 
 KEY_BYTES: Final = 40
-"""A key's share of the dict of its slot,"""
+"""A key's share of its slot's dict, in bytes."""
 NOTE_BYTES: Final = 48 if FORM == "c" else 160
-"""and of a ledger."""
+"""A key's share of the memory accounting table, in bytes."""
 DEADLINE_BYTES: Final = 96 if FORM == "c" else 144
-"""A number, its share of a dict, and an item of the expiry index."""
+"""The cost of a TTL: an integer, its share of a dict, and an entry in the expiry index."""
 _NUMBER_BYTES: Final = 32
 _SHARED_NUMBERS: Final = 257
-"""Python has 0 to 256 anyway."""
+"""The number of small integers (0 to 256) that CPython preallocates."""
 _TEXT_SAVES: Final = 49 - getsizeof("")
-"""What a str takes less here than in Python 3.11, whose sizes a document counts on every replica."""
+"""How much smaller a str is in this interpreter than in Python 3.11, whose sizes documents use on every replica."""
 
 
 def _objects(objects: Iterable[object]) -> int:
-    """Without what they refer to."""
+    """Return the total shallow size of the objects, each rounded up to the allocator's granularity."""
     return sum([size + GRAIN - 1 & -GRAIN for size in map(getsizeof, objects)])
 
 
@@ -64,12 +64,12 @@ def _stream(value: Stream, _samples: int) -> int:
 
 
 class Weight(NamedTuple):
-    """Of one type."""
+    """Describes how to measure the memory use of one value type."""
 
     measure: Callable[[Any, int], int]
-    """Bytes of a value, judging by so many of its elements (0: all)."""
+    """Returns a value's size in bytes, estimated from the given number of sampled elements (0 for all)."""
     walks: bool = True
-    """That takes the longer, the more elements (``len``) it has."""
+    """Whether measuring takes time proportional to the number of elements."""
 
 
 WEIGHTS: Final = {
@@ -81,9 +81,9 @@ WEIGHTS: Final = {
     "stream": Weight(_stream),
     TYPE_NAME: Weight(lambda value, _: value.memory - _TEXT_SAVES * value.strings, walks=False),
 }
-"""A row for each of :data:`raftkv.store.kinds.KINDS`."""
+"""The sizer for each type in :data:`raftkv.store.kinds.KINDS`, by type name."""
 
 
 def weight_of(value: Any) -> Weight:
-    """The row of ``value``'s type."""
+    """Return the sizer for ``value``'s type."""
     return WEIGHTS[kind_of(value).name]

@@ -1,25 +1,24 @@
-"""The sorted set type: scores by member, and the members in order of (score, member).
+"""The sorted set type: a dict of scores by member, plus an index ordered by (score, member).
 
-The scores are a dict. The order is an index of chunks, each a machine array of scores beside a list of
-members, at most ``2 * CHUNK`` long:
+The index is a list of chunks. Each chunk is an array of scores with a parallel list of members, at most ``2 * CHUNK``
+long:
 
-* a look-up bisects the chunks' last entries, then the scores of one chunk, then the members of one score;
-* the rank of an entry is its offset plus the entries of the chunks before, which a Fenwick tree counts;
-* an insertion moves at most one chunk's tail, and splits a chunk that grew too long.
+* a lookup bisects the chunks' last entries, then the scores of one chunk, then the members with one score;
+* an entry's rank is its offset plus the sizes of the preceding chunks, which a Fenwick tree sums;
+* an insertion shifts at most the tail of one chunk, and splits a chunk that grows too long.
 
-An entry of the index costs 17 bytes; an entry of a sorted list of ``(score, member)`` tuples costs 64. Measured
-on a million members beside ``sortedcontainers.SortedList`` of such tuples: add 1.8 against 3.0 microseconds, remove
-2.0 against 3.0, rank 1.7 against 3.1, a new score and its rank 7.2 against 8.1, ten members by rank 3.2 against 3.7;
-only the build is slower, 1.2 against 0.7 seconds.
+An index entry costs 17 bytes, against 64 in a sorted list of ``(score, member)`` tuples. Measured on a million members
+against ``sortedcontainers.SortedList`` of such tuples, in microseconds: add 1.8 vs 3.0, remove 2.0 vs 3.0, rank 1.7 vs
+3.1, score update plus rank 7.2 vs 8.1, ten members by rank 3.2 vs 3.7. Only building is slower, 1.2 vs 0.7 seconds.
 
-The index is built by the first question about order and kept up to date from then on, or once the set
-outgrows :data:`LAZY_MAX`, so that a question about a set that grew member by member never waits long. Whether it exists
-depends on the reads that a node served; hence no answer may depend on it, nor on the dict's insertion order,
-which a restored snapshot does not keep. Every range is therefore reduced to a *span*, a half-open range of
-ascending ranks, that is a function of the contents alone.
+The index is built lazily by the first ordered query, or when the set outgrows :data:`LAZY_MAX`, so a query on a set
+that grew incrementally never stalls for long. Whether the index exists depends on the reads that a node has served, so
+no reply may depend on it. Nor may a reply depend on the dict's insertion order, which can differ after a snapshot
+restore. Every range is therefore reduced to a *span*, a half-open range of ascending ranks that depends only on the
+contents.
 
-Scores are never NaN. A score of -0.0 is stored as 0.0, as Redis' compact encoding does: the two compare equal, and
-which of them a node held must not depend on its history.
+Scores are never NaN. A score of -0.0 is stored as 0.0, as in the compact encoding of Redis: the two compare equal, and
+which one a node holds must not depend on its history.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ from typing import Final
 from raftkv.steps import in_order
 
 CHUNK: Final = 512
-"""Members a chunk holds after a build or a split; it is split beyond twice as many."""
+"""The number of members in a chunk after a build or a split. A chunk is split when it exceeds twice this size."""
 CHUNK_MIN: Final = CHUNK // 4
 """A chunk that shrinks below this many members joins a neighbour."""
 LAZY_MAX: Final = 16_384
-"""A larger set keeps its index from the next insertion on (building it up to here takes about 5 ms)."""
+"""The size above which an insertion builds the index. Building it at this size takes about 5 ms."""
 
 _SCORE: Final = itemgetter(0)
 
@@ -54,13 +53,13 @@ class ScoreRange:
 
     @property
     def empty(self) -> bool:
-        """No score at all can lie in it."""
+        """Whether no score can lie in the range."""
         return self.low > self.high or (self.low == self.high and (self.low_open or self.high_open))
 
 
 @dataclass(frozen=True, slots=True)
 class LexRange:
-    """Members between ``low`` and ``high`` in byte order; None: unbounded; an open end excludes its bound."""
+    """A lexicographic range of members. A bound of None is unbounded, and an open end excludes its bound."""
 
     low: bytes | None
     high: bytes | None
@@ -69,7 +68,7 @@ class LexRange:
 
     @property
     def empty(self) -> bool:
-        """No member at all can lie in it."""
+        """Whether no member can lie in the range."""
         if self.low is None or self.high is None:
             return False
         return self.low > self.high or (self.low == self.high and (self.low_open or self.high_open))
@@ -84,7 +83,7 @@ class LexRange:
 
 
 class _Counts:
-    """Lengths of chunks as a Fenwick tree: prefix sums and their inverse in O(log chunks), as are changes.
+    """A Fenwick tree over chunk lengths, with updates, prefix sums and rank lookups in O(log chunks).
 
     Source: P. Fenwick, A New Data Structure for Cumulative Frequency Tables (1994).
     """
@@ -100,7 +99,7 @@ class _Counts:
         self._top = 1 << (len(tree) - 1).bit_length()
 
     def change(self, chunk: int, difference: int) -> None:
-        """Say that ``chunk`` grew or shrank."""
+        """Add ``difference`` to the length of ``chunk``."""
         tree = self._tree
         at = chunk + 1
         while at < len(tree):
@@ -108,7 +107,7 @@ class _Counts:
             at += at & -at
 
     def before(self, chunk: int) -> int:
-        """Entries in the chunks before ``chunk``."""
+        """Return the number of entries in the chunks before ``chunk``."""
         tree, total = self._tree, 0
         while chunk:
             total += tree[chunk]
@@ -116,7 +115,7 @@ class _Counts:
         return total
 
     def locate(self, rank: int) -> tuple[int, int]:
-        """The chunk that holds entry number ``rank``, and its offset there."""
+        """Return the chunk that holds the entry of ``rank``, and the entry's offset in that chunk."""
         tree, chunk, step = self._tree, 0, self._top
         while step:
             ahead = chunk + step
@@ -128,7 +127,7 @@ class _Counts:
 
 
 class _OrderedIndex:
-    """Entries in order of (score, member). Knows no dict: the caller says what to insert and to remove."""
+    """Entries ordered by (score, member). The caller keeps the index in sync with the dict of scores."""
 
     __slots__ = ("_counts", "_lasts", "_members", "_scores")
 
@@ -139,15 +138,15 @@ class _OrderedIndex:
         self._members = [[member for _, member in part] for part in parts]
         self._lasts = [part[-1] for part in parts]
         self._counts: _Counts | None = None
-        """Built by the first question about ranks after a chunk came or went."""
+        """The chunk lengths, rebuilt by the first rank query after a chunk was added or removed."""
 
     def frame(self) -> list[object]:
-        """The objects that it is made of, without members."""
+        """Return the container objects of the index, excluding members, for memory measurement."""
         return [self, self._scores, self._members, self._lasts, *self._scores, *self._members, *self._lasts]
 
     # ---------------------------------------------------------------- change
     def insert(self, score: float, member: bytes) -> None:
-        """Add an entry that is not there."""
+        """Insert an entry, which must not be present."""
         entry = (score, member)
         chunk = bisect_left(self._lasts, entry)
         if chunk == len(self._lasts):
@@ -165,7 +164,7 @@ class _OrderedIndex:
             self._split(chunk)
 
     def remove(self, score: float, member: bytes) -> None:
-        """Remove an entry that is there."""
+        """Remove an entry, which must be present."""
         chunk = bisect_left(self._lasts, (score, member))
         at = self._offset_in(chunk, score, member)
         self._cut(chunk, at, at + 1)
@@ -184,7 +183,9 @@ class _OrderedIndex:
             self._mend(edge)
 
     def _cut(self, chunk: int, start: int, stop: int) -> bool:
-        """Remove entries of one chunk, and the chunk if none is left; True if it stays."""
+        """Remove a range of entries from one chunk, and the chunk itself if it becomes empty. Return whether the chunk
+        remains.
+        """
         scores, members = self._scores[chunk], self._members[chunk]
         del scores[start:stop]
         del members[start:stop]
@@ -197,7 +198,9 @@ class _OrderedIndex:
         return True
 
     def _mend(self, chunk: int) -> None:
-        """Merge a chunk that is too short, if it exists, with a neighbour, if there is one."""
+        """Merge ``chunk`` with a neighbour if it is too short. Do nothing if the chunk does not exist or is the only
+        one.
+        """
         if not 0 <= chunk < len(self._members) or len(self._members[chunk]) >= CHUNK_MIN or len(self._members) == 1:
             return
         first = max(chunk - 1, 0)
@@ -228,25 +231,25 @@ class _OrderedIndex:
 
     # ---------------------------------------------------------------- look-up
     def rank(self, score: float, member: bytes) -> int:
-        """How many entries stand before (score, member), which need not be there itself."""
+        """Return the number of entries before (score, member), which need not be present itself."""
         chunk = bisect_left(self._lasts, (score, member))
         before = self._ranks().before(chunk)
         return before + self._offset_in(chunk, score, member) if chunk < len(self._lasts) else before
 
     def rank_of_score(self, score: float, *, after: bool) -> int:
-        """How many entries have a score below ``score``; with ``after``, at most ``score``."""
+        """Return the number of entries with a score below ``score``, or at most ``score`` if ``after`` is set."""
         bisect = bisect_right if after else bisect_left
         chunk = bisect(self._lasts, score, key=_SCORE)
         before = self._ranks().before(chunk)
         return before + bisect(self._scores[chunk], score) if chunk < len(self._lasts) else before
 
     def at(self, rank: int) -> tuple[bytes, float]:
-        """Member and score of a rank that exists."""
+        """Return the member and score at ``rank``, which must exist."""
         chunk, at = self._locate(rank)
         return self._members[chunk][at], self._scores[chunk][at]
 
     def entries(self, start: int, stop: int) -> list[tuple[bytes, float]]:
-        """Members and scores of ranks ``start`` to ``stop``, which all exist."""
+        """Return the members and scores at ranks ``start`` to ``stop`` (exclusive), which must all exist."""
         found: list[tuple[bytes, float]] = []
         chunk, at = self._locate(start)
         left = stop - start
@@ -258,7 +261,7 @@ class _OrderedIndex:
         return found
 
     def members(self) -> Iterator[bytes]:
-        """All members in order."""
+        """Yield all members in order."""
         for chunk in self._members:
             yield from chunk
 
@@ -280,7 +283,7 @@ class _OrderedIndex:
 
 
 def _sorted_entries(scores: Mapping[bytes, float]) -> list[tuple[float, bytes]]:
-    """Linear when ``scores`` is in order already, as when a snapshot was loaded."""
+    """Return the sorted (score, member) pairs. This takes linear time if ``scores`` is already in order."""
     return in_order(zip(scores.values(), scores, strict=True))
 
 
@@ -290,17 +293,17 @@ class ZSet:
     __slots__ = ("_index", "_scores")
 
     def __init__(self, scores: Mapping[bytes, float] | Iterable[tuple[bytes, float]] = ()) -> None:
-        """A set of ``scores``; of a member that comes twice, the last score counts. No score may be NaN."""
+        """Create a sorted set. If a member appears twice, its last score wins. No score may be NaN."""
         pairs = scores.items() if isinstance(scores, Mapping) else scores
         self._scores: dict[bytes, float] = {member: score + 0.0 for member, score in pairs}
         self._index: _OrderedIndex | None = None
 
     def frame(self) -> list[object]:
-        """The objects that it is made of, without members and scores."""
+        """Return the container objects of the set, excluding members and scores, for memory measurement."""
         return [self, self._scores, *(() if self._index is None else self._index.frame())]
 
     def copy(self) -> ZSet:
-        """An independent set with the same contents."""
+        """Return an independent set with the same contents."""
         made = ZSet()
         made._scores = self._scores.copy()
         return made
@@ -322,15 +325,15 @@ class ZSet:
     # ---------------------------------------------------------------- by member
     @property
     def scores(self) -> Mapping[bytes, float]:
-        """Member to score. Read only; its order is no part of the state and must not be observable."""
+        """The read-only mapping from member to score. Its order is not part of the state and must not be observable."""
         return self._scores
 
     def score(self, member: bytes) -> float | None:
-        """The score of ``member``, or None. O(1)."""
+        """Return the score of ``member``, or None. O(1)."""
         return self._scores.get(member)
 
     def add(self, member: bytes, score: float) -> bool:
-        """Add ``member`` or give it another score; True if it was not there. O(log n), O(1) without index."""
+        """Add ``member`` or update its score. Return True if it is new. O(log n), or O(1) without an index."""
         score += 0.0  # turns -0.0 into 0.0
         before = self._scores.get(member)
         self._scores[member] = score
@@ -346,7 +349,7 @@ class ZSet:
         return before is None
 
     def remove(self, member: bytes) -> bool:
-        """Remove ``member``; True if it was there. O(log n), O(1) without index."""
+        """Remove ``member``. Return True if it was present. O(log n), or O(1) without an index."""
         score = self._scores.pop(member, None)
         if score is None:
             return False
@@ -361,27 +364,29 @@ class ZSet:
         return self._index
 
     def __iter__(self) -> Iterator[bytes]:
-        """Members in order. Does not build the index: a snapshot of all sets must not inflate them."""
+        """Iterate over the members in order without building the index, so that visiting all sets does not increase
+        memory use.
+        """
         if self._index is not None:
             return self._index.members()
         return (member for _, member in _sorted_entries(self._scores))
 
     def items(self) -> Iterator[tuple[bytes, float]]:
-        """Members with scores in order; like iteration, does not build the index."""
+        """Iterate over (member, score) pairs in order, without building the index."""
         scores = self._scores
         return ((member, scores[member]) for member in self)
 
     def rank(self, member: bytes) -> int | None:
-        """How many members stand before ``member``; None if it is not there."""
+        """Return the rank of ``member``, or None if it is absent."""
         score = self._scores.get(member)
         return None if score is None else self._ordered().rank(score, member)
 
     def at(self, rank: int) -> tuple[bytes, float]:
-        """Member and score of ``rank``, in ``range(len(self))``."""
+        """Return the member and score at ``rank``, which must be in ``range(len(self))``."""
         return self._ordered().at(rank)
 
     def slice(self, start: int, stop: int, *, reverse: bool = False) -> list[tuple[bytes, float]]:
-        """Members and scores of a span, in descending order with ``reverse``. O(log n + length)."""
+        """Return the members and scores of a span, in descending order if ``reverse`` is set. O(log n + length)."""
         if start >= stop:
             return []
         found = self._ordered().entries(start, stop)
@@ -390,7 +395,7 @@ class ZSet:
         return found
 
     def remove_span(self, start: int, stop: int) -> int:
-        """Remove a span; how many members that were. O(log n + length)."""
+        """Remove a span and return the number of members removed. O(log n + length)."""
         if start >= stop:
             return 0
         self._pop_span(start, stop)
@@ -417,7 +422,7 @@ class ZSet:
 
     # ---------------------------------------------------------------- spans
     def span_of_scores(self, wanted: ScoreRange) -> tuple[int, int]:
-        """The span of the members whose scores lie in ``wanted``. O(log n)."""
+        """Return the span of the members whose scores lie in ``bounds``. O(log n)."""
         if wanted.empty or not self._scores:
             return 0, 0
         index = self._ordered()
@@ -425,16 +430,14 @@ class ZSet:
         return start, index.rank_of_score(wanted.high, after=not wanted.high_open)
 
     def span_of_members(self, wanted: LexRange, *, reverse: bool = False, skip: int = 0) -> tuple[int, int]:
-        """The span of the members that lie in ``wanted``, without the first ``skip`` of them (the last, if
-        ``reverse``).
+        """Return the span of the members in ``bounds``, omitting the first ``skip`` of them (the last, if ``reverse``).
 
-        O(log n) when all scores are equal.
+        This takes O(log n) when all scores are equal.
 
-        With different scores the members do not stand in byte order, and Redis calls the answer unspecified.
-        Replicas must agree all the same, so it is defined here, in O(n), as what Redis' compact encoding
-        answers: the run that begins at the first member not below the range, up to the first above it
-        (``reverse``: the run that ends at the last member not above it, down to the first below it). Skipping is blind
-        there: the run goes on from where it ended, whatever was passed over.
+        With unequal scores the members are not in byte order, and Redis leaves the result unspecified. Replicas must
+        still agree, so the result is defined, in O(n), to match the compact encoding of Redis. It is the run from the
+        first member not below the range up to the first member above it. With ``reverse``, it is the run from the last
+        member not above the range down to the first member below it. Skipped members are not checked against the range.
         """
         if wanted.empty or not self._scores:
             return 0, 0
@@ -451,7 +454,7 @@ class ZSet:
 
 
 def _successor(member: bytes) -> bytes:
-    """The least byte string above ``member``."""
+    """Return the smallest byte string greater than ``member``."""
     return member + b"\x00"
 
 
