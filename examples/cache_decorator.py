@@ -1,8 +1,8 @@
-"""A decorator that caches what a function returns, for all processes together.
+"""A decorator that caches a function's results, shared by all processes.
 
-When an entry runs out under load, every process would compute it at once (a stampede). Here one of them takes a short
-lock and computes; the others wait for its result. The lock only saves work, so it needs no fencing: if its owner is
-slow or dies, somebody else computes the same value again, and nothing is wrong.
+When an entry expires under load, every process would recompute it at once (a cache stampede). Here one process takes a
+short lock and computes the value while the others wait for it. The lock only saves work, so it needs no fencing: if its
+owner is slow or dies, another process computes the same value again, which is harmless.
 
     python examples/cache_decorator.py [--nodes host:port,host:port,...]
 """
@@ -36,7 +36,7 @@ def cached(
             while True:
                 hit = client.get(key)
                 if hit is None and client.set(f"{key}:lock", "taken", nx=True, px=compute_ms_max):
-                    hit = client.get(key)  # again: the last owner may have finished between our two questions
+                    hit = client.get(key)  # check again: the previous owner may have just finished
                     if hit is None:
                         hit = json.dumps(function(*args))
                         client.set(key, hit, px=ttl_ms)
@@ -51,7 +51,7 @@ def cached(
 
 
 def main() -> None:
-    """A slow function, called once and then from eight threads at once."""
+    """Call a slow function twice, then from eight threads at once, then after its entry has expired."""
     parser = argparse.ArgumentParser(description="A cache as a decorator.")
     parser.add_argument("--nodes", default=DEFAULT_NODES, help="members, host:port,...")
     with RaftKV(parser.parse_args().nodes.split(","), decode_responses=True) as client:

@@ -1,9 +1,9 @@
-"""A shop's carts and page counter, which never refuse a customer: each node serves alone while it is cut off.
+"""Shopping carts and a page counter that stay available during a network partition.
 
-They live in an eventual database (number 1). What two nodes did without knowledge of each other is joined when they meet
-again: articles from both are in the cart, and no visit is lost.
+The data lives in an eventual database (number 1). Concurrent writes on both sides are merged when the partition heals:
+the cart has the articles from both nodes, and no visit is lost.
 
-    raftkv dev --eventual 1 --faults        # in another terminal; the example cuts the third node off for a moment
+    raftkv dev --eventual 1 --faults        # in another terminal; the example briefly partitions the third node
     python examples/cart.py [--nodes host:port,host:port,...]
 """
 
@@ -19,7 +19,7 @@ DATABASE = 1
 
 
 class Shop:
-    """What one web server does; it talks to the node beside it."""
+    """One web server, which talks to its local node."""
 
     def __init__(self, node: str) -> None:
         self._client = RaftKV([node], db=DATABASE, decode_responses=True)
@@ -33,25 +33,25 @@ class Shop:
         self._client.hincrby(f"cart:{customer}", article, pieces)
 
     def remove(self, customer: str, article: str) -> None:
-        """Take an article out, however many pieces there are."""
+        """Remove an article from a cart, whatever its quantity."""
         self._client.hdel(f"cart:{customer}", article)
 
     def look(self, customer: str) -> tuple[dict[str, str], int]:
-        """The cart, and all visits."""
+        """Return a customer's cart and the total number of visits."""
         return dict(sorted(self._client.hgetall(f"cart:{customer}").items())), int(self._client.get("visits") or 0)
 
     def fault(self, *words: str) -> None:
-        """Cut this node off, or let it talk again."""
+        """Send a FAULT command, to partition this node or heal the partition."""
         self._client.execute("FAULT", *words)
 
     def close(self) -> None:
-        """Forget everything, and hang up."""
+        """Delete the example's keys and close the client."""
         self._client.delete("visits", "cart:ada")
         self._client.close()
 
 
 def main() -> None:
-    """Ada shops at two nodes that cannot see each other."""
+    """Let Ada shop on both sides of a partition."""
     parser = argparse.ArgumentParser(description="Carts and a page counter that survive a partition.")
     parser.add_argument("--nodes", default=DEFAULT_NODES, help="members, host:port,...")
     nodes = parser.parse_args().nodes.split(",")
@@ -77,7 +77,7 @@ def main() -> None:
 
 
 def wait_until_same(one: Shop, other: Shop) -> tuple[dict[str, str], int]:
-    """What both show, as soon as that is the same."""
+    """Wait until both shops have converged, and return their common state."""
     while (found := one.look("ada")) != other.look("ada"):
         time.sleep(0.05)
     return found

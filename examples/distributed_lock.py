@@ -1,13 +1,13 @@
 """A lock with a fencing token, and why a lock without one is not safe.
 
-A lock over a network has to expire, or a holder that dies would keep it for ever. But then a holder that only stands
-still for a while (a long garbage collection, a paused machine, a slow disk) wakes up believing that it holds the lock,
-when somebody else has it. No time-out and no clever lock service can prevent that: between the holder's last check and
-its write there is always a gap in which it may be stopped.
+A distributed lock has to expire, or a holder that dies would keep it forever. But then a holder that merely pauses (a
+long garbage collection, a suspended machine, a slow disk) resumes believing that it still holds the lock, while another
+client has it. No timeout or lock service can prevent this: a pause can always fall between the holder's last check and
+its write.
 
-So the thing that the lock protects has to help. With every grant comes a number that only grows, the fencing token; the
-holder sends it along, and the resource refuses a token lower than the highest it has seen. Here the token is an INCR in
-the same transaction as the grant: grants and tokens have the same order, that of the replicated log.
+The protected resource therefore has to help. Every grant comes with an increasing number, the fencing token. The holder
+sends the token with each write, and the resource rejects a token lower than the highest it has seen. Here the token is
+an INCR in the same transaction as the grant, so grants and tokens are both ordered by the replicated log.
 
     python examples/distributed_lock.py [--nodes host:port,host:port,...]
 """
@@ -33,9 +33,9 @@ class Lock:
         self._owner = secrets.token_hex(16)
 
     def acquire(self) -> int | None:
-        """The fencing token if the lock was free, else None.
+        """Return the fencing token if the lock was free, otherwise None.
 
-        The counter also grows when the lock is taken: a token need not be the next, only higher than all before.
+        Failed attempts also increment the counter. That is fine: tokens must increase, but need not be consecutive.
         """
         batch = self._client.pipeline(transaction=True)
         batch.set(self._key, self._owner, nx=True, px=self._ttl_ms)
@@ -44,7 +44,7 @@ class Lock:
         return token if granted else None
 
     def release(self) -> bool:
-        """Give the lock back; False if it was not ours any more. Never takes away somebody else's."""
+        """Release the lock only if this holder still owns it, and return whether it did."""
 
         def give_back(transaction: Transaction[str]) -> bool:
             if transaction.get(self._key) != self._owner:
@@ -58,7 +58,7 @@ class Lock:
 
 
 class Document:
-    """What the lock protects. It stands for any storage that can compare a number before it writes."""
+    """The protected resource. It stands for any storage that can compare a token before it writes."""
 
     def __init__(self, *, fenced: bool) -> None:
         self.text = ""
@@ -66,7 +66,9 @@ class Document:
         self._highest = 0
 
     def write(self, text: str, token: int) -> bool:
-        """Write, unless a later holder was here already."""
+        """Write ``text`` unless fencing is on and a higher token has been seen. Return whether the write was
+        accepted.
+        """
         if self._fenced and token < self._highest:
             return False
         self._highest = max(self._highest, token)
@@ -75,7 +77,7 @@ class Document:
 
 
 def story(client: RaftKV[str], *, fenced: bool) -> None:
-    """Anna takes the lock and stands still for longer than it lasts; Ben takes it and writes; Anna goes on."""
+    """Run the scenario: Anna takes the lock and pauses past its expiry, Ben takes it and writes, Anna resumes."""
     name = f"demo-{secrets.token_hex(4)}"
     anna, ben = Lock(client, name, ttl_ms=500), Lock(client, name, ttl_ms=5000)
     document = Document(fenced=fenced)
@@ -95,7 +97,7 @@ def story(client: RaftKV[str], *, fenced: bool) -> None:
 
 
 def main() -> None:
-    """The same story twice."""
+    """Run the scenario without fencing, then with it."""
     parser = argparse.ArgumentParser(description="A lock with a fencing token.")
     parser.add_argument("--nodes", default=DEFAULT_NODES, help="members, host:port,...")
     with RaftKV(parser.parse_args().nodes.split(","), decode_responses=True) as client:

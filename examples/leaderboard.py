@@ -14,31 +14,33 @@ DEFAULT_NODES = "127.0.0.1:7379,127.0.0.1:7380,127.0.0.1:7381"
 
 
 class Leaderboard:
-    """Players by points, most points first."""
+    """Players ranked by points, highest first."""
 
     def __init__(self, client: RaftKV[str], name: str) -> None:
         self._client = client
         self._key = f"leaderboard:{name}"
 
     def clear(self) -> None:
-        """Begin anew."""
+        """Delete all scores."""
         self._client.delete(self._key)
 
     def add(self, player: str, points: float) -> float:
-        """Add to a player's points; the new sum. Exactly once, also when the leader dies meanwhile."""
+        """Add to a player's points and return the new total. The update applies exactly once, even across a
+        failover.
+        """
         return self._client.zincrby(self._key, points, player)
 
     def top(self, count: int) -> list[tuple[str, float]]:
-        """The best."""
+        """Return the ``count`` best players with their points."""
         return self._client.zrevrange_with_scores(self._key, 0, count - 1)
 
     def place(self, player: str) -> int | None:
-        """1 for the best; None for who never played."""
+        """Return a player's place, starting at 1, or None for an unknown player."""
         rank = self._client.zrevrank(self._key, player)
         return None if rank is None else rank + 1
 
     def around(self, player: str, distance: int) -> list[tuple[int, str, float]]:
-        """A player's neighbours: (place, player, points)."""
+        """Return (place, player, points) for the players within ``distance`` places of ``player``."""
         place = self.place(player)
         if place is None:
             return []
@@ -48,7 +50,7 @@ class Leaderboard:
 
 
 def main() -> None:
-    """A thousand games among twenty players, then the standings."""
+    """Play a thousand games among twenty players, then print the standings."""
     parser = argparse.ArgumentParser(description="A leaderboard.")
     parser.add_argument("--nodes", default=DEFAULT_NODES, help="members, host:port,...")
     with RaftKV(parser.parse_args().nodes.split(","), decode_responses=True) as client:

@@ -1,7 +1,7 @@
-"""Web sessions: one hash each, gone when nobody used it for a while.
+"""Web sessions stored as hashes that expire when idle.
 
-Creating a session sets its fields and its expiry in one transaction, so that no session is ever left behind without
-an expiry. Expiry is replicated: it is decided at the same place of the log on every node.
+Creating a session sets its fields and its expiry in one transaction, so that no session is ever left without an expiry.
+Expiry is replicated: a key expires at the same log index on every node.
 
     python examples/session_store.py [--nodes host:port,host:port,...]
 """
@@ -25,7 +25,7 @@ class SessionStore:
         self._idle_ms = idle_ms
 
     def create(self, user: str, **fields: str) -> str:
-        """A new session; returns its token, which nobody can guess."""
+        """Create a session and return its unguessable token."""
         token = secrets.token_urlsafe(24)
         batch = self._client.pipeline(transaction=True)
         batch.hset(f"session:{token}", {"user": user, **fields})
@@ -34,7 +34,7 @@ class SessionStore:
         return token
 
     def load(self, token: str) -> dict[str, str] | None:
-        """The fields of a living session, whose time starts anew; None if there is none."""
+        """Return a session's fields and restart its idle timer, or return None if the session does not exist."""
         batch = self._client.pipeline(transaction=True)
         batch.hgetall(f"session:{token}")
         batch.pexpire(f"session:{token}", self._idle_ms)
@@ -42,12 +42,12 @@ class SessionStore:
         return fields if alive else None
 
     def end(self, token: str) -> bool:
-        """Log out; False if the session was over already."""
+        """Log out. Return False if the session had already ended."""
         return self._client.delete(f"session:{token}") == 1
 
 
 def main() -> None:
-    """Log in, come back, log out, and let a session run out."""
+    """Log in, load the session, log out, and let another session expire."""
     parser = argparse.ArgumentParser(description="A store for web sessions.")
     parser.add_argument("--nodes", default=DEFAULT_NODES, help="members, host:port,...")
     with RaftKV(parser.parse_args().nodes.split(","), decode_responses=True) as client:

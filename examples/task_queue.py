@@ -1,9 +1,9 @@
-"""A task queue that loses nothing: each task is finished at least once, and its result recorded exactly once.
+"""A reliable task queue: each task is finished at least once, and its result is recorded exactly once.
 
-A worker moves a task from ``pending`` to a list of its own in one step (LMOVE), so a task is always in some list. A
-worker that lives renews a key that expires; when the key is gone, a supervisor moves the worker's tasks back. Taking
-the task out and recording its result is one transaction, which only happens while the worker still has the task: a
-worker that was believed dead and comes back cannot record a second result.
+A worker atomically moves a task from ``pending`` to its own list (LMOVE), so a task is always in some list. A live
+worker keeps renewing a heartbeat key; when the key expires, a supervisor requeues the worker's tasks. Removing a task
+and recording its result is one transaction, which commits only while the worker still holds the task. A worker that was
+presumed dead therefore cannot record a second result.
 
     python examples/task_queue.py [--nodes host:port,host:port,...]
 """
@@ -19,7 +19,7 @@ DEFAULT_NODES = "127.0.0.1:7379,127.0.0.1:7380,127.0.0.1:7381"
 
 
 class TaskQueue:
-    """Tasks are text. ``alive_ms``: how long a worker may be silent before its tasks are taken away."""
+    """A queue of string tasks. A worker's tasks are requeued after ``alive_ms`` without a heartbeat."""
 
     def __init__(self, client: RaftKV[str], name: str, alive_ms: int) -> None:
         self._client = client
@@ -27,7 +27,7 @@ class TaskQueue:
         self._alive_ms = alive_ms
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Delete all tasks, workers and results."""
         keys = [f"{self._name}:{kind}" for kind in ("pending", "workers", "results")]
         self._client.delete(*keys, *(self._taken(worker) for worker in self._client.smembers(keys[1])))
 
@@ -36,18 +36,18 @@ class TaskQueue:
         self._client.rpush(f"{self._name}:pending", *tasks)
 
     def beat(self, worker: str) -> None:
-        """Say that a worker lives; to be called more often than ``alive_ms``."""
+        """Record a worker's heartbeat. Call this at intervals shorter than ``alive_ms``."""
         batch = self._client.pipeline(transaction=True)
         batch.sadd(f"{self._name}:workers", worker)
         batch.set(f"{self._name}:alive:{worker}", "1", px=self._alive_ms)
         batch.execute()
 
     def take(self, worker: str) -> str | None:
-        """The next task, now this worker's; None when there is none."""
+        """Claim the next task for ``worker`` and return it, or return None if the queue is empty."""
         return self._client.lmove(f"{self._name}:pending", self._taken(worker), "LEFT", "RIGHT")
 
     def finish(self, worker: str, task: str, result: str) -> bool:
-        """Record a result; False when the task was taken away meanwhile, and so is somebody else's."""
+        """Record a task's result. Return False if the task was requeued in the meantime."""
 
         def commit(transaction: Transaction[str]) -> bool:
             if task not in transaction.lrange(self._taken(worker), 0, -1):
@@ -61,7 +61,7 @@ class TaskQueue:
         return self._client.transaction(commit, self._taken(worker))
 
     def rescue(self) -> list[str]:
-        """Give the tasks of silent workers back to the queue; which ones."""
+        """Requeue the tasks of workers whose heartbeat has expired, and return those tasks."""
         rescued = []
         for worker in sorted(self._client.smembers(f"{self._name}:workers")):
             if self._client.exists(f"{self._name}:alive:{worker}"):
@@ -73,7 +73,7 @@ class TaskQueue:
         return rescued
 
     def results(self) -> dict[str, str]:
-        """What is finished."""
+        """Return the result of each finished task."""
         return self._client.hgetall(f"{self._name}:results")
 
     def _taken(self, worker: str) -> str:
@@ -81,7 +81,7 @@ class TaskQueue:
 
 
 def main() -> None:
-    """Two workers; one falls silent in the middle of a task and comes back too late."""
+    """Run two workers, one of which stalls in the middle of a task and resumes too late."""
     parser = argparse.ArgumentParser(description="A reliable task queue.")
     parser.add_argument("--nodes", default=DEFAULT_NODES, help="members, host:port,...")
     with RaftKV(parser.parse_args().nodes.split(","), decode_responses=True) as client:

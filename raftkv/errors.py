@@ -1,10 +1,10 @@
-"""One tree of errors. Every error says three things that its reader must not have to guess:
+"""The exception hierarchy of raftkv. Every error has three attributes:
 
 * ``code``: the first word of the RESP error reply, which Redis clients match on;
-* ``definite``: True when the operation certainly did not happen, so that it is safe to retry and a
-  history checker records it as *fail*. False is an answer of its own: *unknown*;
-* ``deterministic``: True when every replica that applies the same entry raises the same error. Such an
-  error is a reply; any other exception inside apply pauses the replica, because skipping the entry would
+* ``definite``: True if the operation definitely did not happen, so that it is safe to retry and a
+  history checker records it as *fail*. False means that the outcome is *unknown*;
+* ``deterministic``: True if every replica that applies the same entry raises the same error. Such an
+  error is a reply. Any other exception inside apply pauses the replica, because skipping the entry would
   let its state diverge (:mod:`raftkv.consensus.apply_recovery`).
 """
 
@@ -35,16 +35,16 @@ class RaftKVError(Exception):
 
 
 class CommandError(RaftKVError):
-    """The client's fault: a command refused for its arguments or the state of its keys.
+    """A command was rejected because of its arguments or the state of its keys.
 
-    Raised before anything changed, and the same on every replica.
+    The error is raised before anything has changed, and is the same on every replica.
     """
 
     deterministic = True
 
 
 class WrongTypeError(CommandError):
-    """A key holds another type than the command works on."""
+    """A key holds the wrong type of value for the command."""
 
     code = "WRONGTYPE"
 
@@ -53,7 +53,7 @@ class WrongTypeError(CommandError):
 
 
 class OutOfMemoryError(CommandError):
-    """A command may take memory, the data has all that it may have, and no key can be evicted."""
+    """A command may need memory, but ``maxmemory`` is reached and no key can be evicted."""
 
     code = "OOM"
 
@@ -62,14 +62,14 @@ class OutOfMemoryError(CommandError):
 
 
 class AbortedError(CommandError):
-    """The cluster skipped a command, because it or one like it could not be applied."""
+    """The cluster skipped a command, because that command or a similar one failed to apply."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"internal error: {reason}")
 
 
 class ProtocolError(RaftKVError):
-    """The client's fault: bytes that are not RESP, or that declare more than a limit allows.
+    """The peer sent bytes that are not valid RESP, or that declare a size above a limit.
 
     The connection is closed after the reply, because the stream cannot be resynchronised.
     """
@@ -91,33 +91,33 @@ class NoLeaderError(RaftKVError):
 
 
 class BusyError(RaftKVError):
-    """A bounded queue is full: nothing was taken, try again later."""
+    """A bounded queue is full. The request was not accepted and can be retried later."""
 
     code = "TRYAGAIN"
 
 
 class NodeStoppedError(RaftKVError):
-    """This node stopped serving (a failed disk, a log that it cannot read) and says why."""
+    """This node has stopped serving, for example after a disk failure. The message gives the reason."""
 
     code = "MISCONF"
 
 
 class UnknownOutcomeError(RaftKVError):
-    """The command was handed to replication, and whether it took effect cannot be known from here."""
+    """The command was submitted for replication, and it is unknown whether it took effect."""
 
     code = "UNKNOWN"
     definite = False
 
 
 class PartialError(RaftKVError):
-    """A change is committed, and some members have not confirmed that it counts there."""
+    """A change is committed, but some members have not confirmed that they applied it."""
 
     code = "PARTIAL"
     definite = False
 
 
 class ForwardedError(RaftKVError):
-    """An error that another node answered."""
+    """An error reply relayed from another node."""
 
     def __init__(self, code: str, message: str, definite: bool) -> None:
         super().__init__(message, code=code)
@@ -125,7 +125,7 @@ class ForwardedError(RaftKVError):
 
 
 class InternalError(RaftKVError):
-    """A bug in raftkv stopped a command that had no effect. If it may have had one, the outcome is unknown instead."""
+    """A bug in raftkv aborted a command before it had any effect. Otherwise the outcome is reported as unknown."""
 
     def __init__(self) -> None:
         # Sessions store this reply, so the text must be the same on every replica.
@@ -133,7 +133,7 @@ class InternalError(RaftKVError):
 
 
 class ConfigError(RaftKVError):
-    """A setting is unknown or has a value outside what is allowed; names setting, source and remedy."""
+    """A setting is unknown or has an invalid value. The message names the setting, its source and the remedy."""
 
 
 class BadValue(NamedTuple):
@@ -142,13 +142,13 @@ class BadValue(NamedTuple):
     database: int
     key: bytes
     is_cut: bool
-    """``key`` is only the beginning of the name."""
+    """Whether ``key`` is truncated."""
     error: str
-    """The type of the exception. Its message may show data."""
+    """The exception's type name. The message is omitted because it may contain user data."""
 
     @classmethod
     def of(cls, database: int, key: bytes, error: Exception) -> BadValue:
-        """The report for a key whose value raised ``error``."""
+        """Build the report for a key whose value raised ``error``."""
         kind = f"{type(error).__module__}.{type(error).__name__}".removeprefix("builtins.")
         return cls(database, key[:BAD_KEY_BYTES_MAX], len(key) > BAD_KEY_BYTES_MAX, kind)
 
@@ -165,14 +165,14 @@ class BadValuesError(RaftKVError):
 
 
 class InvariantError(RaftKVError):
-    """A bug of ours, or a damaged file: the evidence is in the message, and the node stops."""
+    """A bug or a damaged file violated an invariant. The message holds the evidence, and the node stops."""
 
     code = "MISCONF"
     definite = False
 
 
 class Position(NamedTuple):
-    """A place in a log entry: a group and a command within it, both counted from zero."""
+    """A position in a log entry: the zero-based indices of a group and of a command within the group."""
 
     group: int
     command: int
@@ -184,9 +184,9 @@ class Position(NamedTuple):
 
 
 WHOLE_GROUP: Final = -1
-"""As a command: the group as a whole."""
+"""The command index that refers to a group as a whole."""
 HOUSEKEEPING: Final = Position(-1, WHOLE_GROUP)
-"""What every entry does apart from its groups, such as expiring keys."""
+"""The position of the work that every entry does outside its groups, such as expiring keys."""
 
 
 class ApplyFailedError(RaftKVError):
@@ -201,4 +201,4 @@ class ApplyFailedError(RaftKVError):
         self.index = index
         self.position = position
         self.may_be_local = isinstance(cause, MemoryError | OSError)
-        """Other replicas, or a second attempt, may well succeed."""
+        """Whether the failure may be specific to this node, so that other replicas or a retry may succeed."""

@@ -1,4 +1,4 @@
-"""Text files as editors save them: some put a byte order mark first, and some write UTF-16."""
+"""Decodes text files that may start with a byte order mark (BOM) or be saved as UTF-16 or UTF-32."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import codecs
 from pathlib import Path
 from typing import Final
 
-_WIDE: Final = (  # UTF-32's mark begins with that of UTF-16
+_WIDE: Final = (  # UTF-32 first, because its BOM starts with UTF-16's
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -16,27 +16,27 @@ MARK_BYTES: Final = 4
 
 
 def encoding_of(start: bytes) -> str:
-    """Of a text that begins with these :data:`MARK_BYTES`: as its mark says, else UTF-8."""
+    """Return the encoding that the BOM in the first :data:`BOM_BYTES` bytes indicates, or UTF-8 if there is none."""
     return next((name for mark, name in _WIDE if start.startswith(mark)), "utf-8-sig")
 
 
 def read_text(file: Path) -> str:
-    """The whole text, without a mark. Raises OSError, and ValueError when it is no text."""
+    """Read a text file and strip its BOM. Raises OSError, or ValueError if the file cannot be decoded."""
     data = file.read_bytes()
     return data.decode(encoding_of(data))
 
 
 class Utf8Stream:
-    """Bytes as they come, of which nothing is changed but a mark removed, and UTF-16 and UTF-32 written as UTF-8."""
+    """A stream filter that strips a BOM and transcodes UTF-16 and UTF-32 to UTF-8. Other bytes pass unchanged."""
 
     def __init__(self) -> None:
         self._start = b""
-        """Too little yet to tell."""
+        """The first bytes, buffered until there are enough to detect a BOM."""
         self._decoder: codecs.IncrementalDecoder | None = None
         self._begun = False
 
     def feed(self, data: bytes) -> bytes:
-        """What of it can be passed on; b"" says that nothing follows."""
+        """Return the output for the next chunk of input. Pass empty ``data`` at the end of the stream."""
         if not self._begun:
             self._start += data
             if data and len(self._start) < MARK_BYTES:

@@ -1,8 +1,7 @@
-"""Many elements in steps.
+"""Operations on large collections, split into chunks so that the GIL is released regularly.
 
-A single call into C keeps the interpreter to itself until it is done. Other threads need it now and then, above all the
-one that tells the other members that this node lives (:mod:`raftkv.consensus.pulse`). So what can be large is not
-copied, joined or hashed at once.
+A single call into C holds the GIL until it returns. Other threads need the GIL periodically, above all the heartbeat
+thread (:mod:`raftkv.consensus.pulse`). Large collections are therefore never copied, joined or hashed in one call.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from itertools import chain, islice, pairwise
 from typing import Any, Final, TypeVar
 
 STEP: Final = 1 << 16
-"""Elements that are handled at once: some ten milliseconds."""
+"""Number of elements handled per call, which takes some tens of milliseconds at most."""
 
 _Item = TypeVar("_Item")
 _Key = TypeVar("_Key", bound=Hashable)
@@ -22,14 +21,14 @@ _Ordered = TypeVar("_Ordered", bound=tuple[Any, ...])
 
 
 def steps(items: Iterable[_Item]) -> Iterator[list[_Item]]:
-    """``items``, as lists of at most :data:`STEP`."""
+    """Yield ``items`` in lists of at most :data:`CHUNK_SIZE` elements."""
     rest = iter(items)
     while part := list(islice(rest, STEP)):
         yield part
 
 
 def unique(items: Iterable[_Key]) -> dict[_Key, None]:
-    """``items`` without repetitions, in the order in which they first appear."""
+    """Return ``items`` without duplicates, in order of first appearance."""
     rest = iter(items)
     found = dict.fromkeys(islice(rest, STEP))
     for item in rest:
@@ -39,10 +38,10 @@ def unique(items: Iterable[_Key]) -> dict[_Key, None]:
 
 
 def in_order(items: Iterable[_Ordered]) -> list[_Ordered]:
-    """``items``, which are all different, sorted: sorted steps, cut at common borders and merged span by span.
+    """Sort distinct ``items``: sort each chunk, split all chunks at common pivots, and merge range by range.
 
-    Regular samples of sorted parts give borders between which no more than two steps' worth can be (parallel sorting by
-    regular sampling, Shi and Schaeffer 1992).
+    The pivots are regular samples of the sorted chunks, so no range holds more than two chunks' worth of items
+    (parallel sorting by regular sampling, Shi and Schaeffer 1992).
     """
     parts = list(steps(items))
     for part in parts:

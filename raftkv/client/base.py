@@ -1,4 +1,4 @@
-"""What the blocking and the asyncio client have in common: options, requests, shapes of replies."""
+"""Code shared by the blocking and asyncio clients: options, request construction and reply conversion."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from raftkv.errors import RaftKVError
 
 
 class ClientOptions(TlsArguments, total=False):
-    """The keyword arguments of a client; what they mean is said at :class:`raftkv.client.policy.Options`."""
+    """The keyword arguments of a client, documented in :class:`raftkv.client.policy.Options`."""
 
     host: str
     port: int
-    """With ``host``: one node, in place of a list. Either may be left out: 127.0.0.1, 7379."""
+    """With ``host``, the address of a single node in place of a list. The defaults are 127.0.0.1 and 7379."""
     deadline_s: float
     attempt_timeout_s: float
     username: str | None
@@ -32,7 +32,7 @@ class ClientOptions(TlsArguments, total=False):
 
 
 def options_of(nodes: Sequence[str] | None, given: ClientOptions) -> Options:
-    """From the arguments of a client. Raises ValueError."""
+    """Build the options from a client's constructor arguments. Raises ValueError."""
     rest: dict[str, Any] = dict(given)
     if nodes is None:
         host, port = rest.pop("host", "127.0.0.1").strip("[]"), rest.pop("port", 7379)
@@ -43,12 +43,12 @@ def options_of(nodes: Sequence[str] | None, given: ClientOptions) -> Options:
 
 
 def make_policy(options: Options) -> Policy:
-    """A policy on the machine's clock."""
+    """Return a policy that uses the system's clock and randomness."""
     return Policy(options, time.monotonic, SystemRandom())
 
 
 def single(words: Sequence[Word]) -> Request:
-    """The request for one command."""
+    """Build the request for one command."""
     argv = to_words(words)
     return Request([argv], kind_of(argv), patience_s=patience_s(argv))
 
@@ -62,7 +62,7 @@ class Queued:
 
 
 class Batch:
-    """Commands of a pipeline, and what their requests and results are."""
+    """The commands queued in a pipeline. Converts them to requests, and the replies to results."""
 
     def __init__(self, *, transaction: bool, decode: bool) -> None:
         self.queued: list[Queued] = []
@@ -74,7 +74,7 @@ class Batch:
         self.queued.append(Queued(single(words), shape))
 
     def requests(self) -> list[Request]:
-        """What to run: each command by itself, or all as one transaction."""
+        """Return one request per command or, for a transaction, a single atomic request."""
         requests = [one.request for one in self.queued]
         if not self._transaction or not requests:
             return requests
@@ -83,9 +83,9 @@ class Batch:
         return [Request(argvs, Kind.WRITE if writes else Kind.READ, atomic=True)]
 
     def results(self, requests: Sequence[Request], *, raise_on_error: bool) -> list[Any]:
-        """One result a command, in order. Raises the first error, unless errors are to be returned as results.
+        """Return one result per command, in order. With ``raise_on_error``, raise the first error instead.
 
-        A transaction that did not run at all raises in any case.
+        A transaction that did not run at all always raises.
         """
         if self._transaction and requests:
             replies = requests[0].reply
@@ -105,7 +105,7 @@ class Batch:
 
 
 def result_of(request: Request, shape: Shape | None, *, decode: bool) -> Any:
-    """The value of a finished request. Raises its error."""
+    """Return the converted reply of a finished request, or raise its error."""
     result = shaped(request.reply, shape, decode=decode)
     if isinstance(result, RaftKVError):
         raise result

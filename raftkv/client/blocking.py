@@ -1,4 +1,4 @@
-"""The blocking client. One object serves any number of threads."""
+"""The blocking client. One instance can be shared by any number of threads."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ R = TypeVar("R")
 
 
 class RaftKV(Commands[T]):
-    """A client of a raftkv cluster: ``RaftKV(["127.0.0.1:7379"])``.
+    """A blocking client for a raftkv cluster: ``RaftKV(["127.0.0.1:7379"])``.
 
-    Every method raises a subclass of :class:`raftkv.errors.RaftKVError`, whose ``definite`` says whether the
-    operation certainly did not happen. Writes happen exactly once however often they had to be sent. Keys and values
-    are ``bytes``, or ``str`` with ``decode_responses=True``. Use it as a context manager, or :meth:`close` it.
+    Errors are subclasses of :class:`raftkv.errors.RaftKVError`, whose ``definite`` attribute is true if the operation
+    definitely did not happen. Writes take effect exactly once, however often they are retried. Keys and values are
+    ``bytes``, or ``str`` with ``decode_responses=True``. Use the client as a context manager, or call :meth:`close`.
     """
 
     @overload
@@ -48,27 +48,31 @@ class RaftKV(Commands[T]):
     def __init__(
         self, nodes: Sequence[str] | None = None, *, decode_responses: bool = False, **options: Unpack[ClientOptions]
     ) -> None:
-        """Connects at the first command. ``options``: see :class:`raftkv.client.base.ClientOptions`."""
+        """Create a client, which connects on the first command. See :class:`raftkv.client.base.ClientOptions`."""
         self._policy = make_policy(options_of(nodes, options))
         self._pool = Pool(self._policy)
         self._decode = decode_responses
 
     @classmethod
     def cluster(cls, nodes: Sequence[str], **options: Any) -> Self:
-        """The same as the constructor: every client finds the whole cluster from any of its nodes."""
+        """Create a client. This is an alias of the constructor, since every client discovers the cluster from
+        any node.
+        """
         return cls(nodes, **options)
 
     def connect(self) -> Self:
-        """Connect now, so that a wrong address or password is an error here and not at the first command."""
+        """Connect now, so that a wrong address or password fails here instead of at the first command."""
         self.ping()
         return self
 
     def execute(self, *words: Word) -> Any:
-        """Any command, as words; the reply as the protocol has it."""
+        """Send any command, given as its name and arguments, and return the unconverted reply."""
         return self._call(*words)
 
     def pipeline(self, *, transaction: bool = False) -> Pipeline[T]:
-        """Commands that are sent together by ``execute()``; with ``transaction`` they are applied as one (MULTI)."""
+        """Return a pipeline, whose ``execute()`` sends the queued commands together; atomically with
+        ``transaction``.
+        """
         return Pipeline(Batch(transaction=transaction, decode=self._decode), self._run)
 
     def watch(self, *keys: Word) -> Transaction[T]:
@@ -79,9 +83,9 @@ class RaftKV(Commands[T]):
         return Transaction(self._policy, self._pool, keys, decode=self._decode)
 
     def transaction(self, body: Callable[[Transaction[T]], R], *keys: Word) -> R:
-        """Call ``body`` with a transaction that watches ``keys``, again for as long as it certainly did not happen.
+        """Call ``body`` with a transaction that watches ``keys``, retrying while the transaction definitely failed.
 
-        Returns what ``body`` returns. Raises WatchError when the deadline passes first.
+        Return the result of ``body``. Raises WatchError if the deadline passes first.
         """
         until = time.monotonic() + self._policy.options.deadline_s
         while True:
@@ -95,7 +99,7 @@ class RaftKV(Commands[T]):
     def scan_iter(
         self, match: Word | None = None, count: int | None = None, type_: str | None = None, *, _type: str | None = None
     ) -> Iterator[T]:
-        """All keys, fetched batch by batch; a key that is there throughout comes at least once.
+        """Iterate over the keys with SCAN. A key that exists for the whole iteration is returned at least once.
 
         ``_type`` is redis-py's name for ``type_``.
         """
@@ -107,31 +111,31 @@ class RaftKV(Commands[T]):
                 return
 
     def changes(self, *keys: Word, prefix: Word | list[Word] | None = None, after: int | None = None) -> Changes[T]:
-        """Every change to these keys, once and in order, whichever nodes fail: from now on, or ``after`` an index.
+        """Stream every change to these keys, exactly once and in order across node failures.
+
+        The stream starts now, or after the log index ``after``.
 
         ``with client.changes(prefix="config:") as changes: for change in changes: ...``
         """
         return Changes(self._policy, keys, prefix, after, decode=self._decode)
 
     def subscribe(self, *channels: Word) -> Messages[T]:
-        """What is published to these channels. If the node fails another is asked, and messages in between are lost.
+        """Subscribe to channels. If the node fails, the client resubscribes elsewhere and misses messages in between.
 
         ``with client.subscribe("news") as messages: for message in messages: ...``
         """
         return Messages(self._policy, channels, decode=self._decode)
 
     def token(self) -> int:
-        """A token for :meth:`read_after`, of any client: it covers all that was acknowledged before."""
+        """Return a token that covers all writes acknowledged so far. Any client can pass it to :meth:`read_after`."""
         return int(self._call("RAFT.TOKEN"))
 
     def read_after(self, token: int) -> None:
-        """From now on reads of this client (with ``reads="token"``) see what ``token`` covers,
-        whatever node answers.
-        """
+        """Make this client's later reads (with ``reads="token"``) see the writes that ``token`` covers, on any node."""
         self._policy.read_after(token)
 
     def close(self) -> None:
-        """Close all connections. Other threads' operations end with ClosedError."""
+        """Close all connections. Operations in progress in other threads fail with ClosedError."""
         self._pool.close()
 
     def __enter__(self) -> Self:
@@ -152,7 +156,7 @@ class RaftKV(Commands[T]):
 
 
 def drive(flow: Generator[Effect, Outcome, R], pool: Pool) -> R:
-    """Do what the policy asks for, until it is through."""
+    """Perform the I/O effects that a policy generator yields, and return the generator's result."""
     try:
         effect = next(flow)
         while True:
@@ -170,9 +174,9 @@ def drive(flow: Generator[Effect, Outcome, R], pool: Pool) -> R:
 
 
 class Pipeline(PipelineCommands[T]):
-    """Queues commands; :meth:`execute` sends them and returns their results. Methods return the pipeline itself.
+    """Queues commands until :meth:`execute` sends them. Command methods return the pipeline, so calls can be chained.
 
-    Left as a context manager it forgets what was not executed.
+    Leaving the pipeline's context discards any commands that were not executed.
     """
 
     def __init__(self, batch: Batch, run: Callable[[Sequence[Request]], None]) -> None:
@@ -180,12 +184,15 @@ class Pipeline(PipelineCommands[T]):
         self._run = run
 
     def add(self, *words: Word) -> Self:
-        """Queue any command, as words."""
+        """Queue any command, given as its name and arguments."""
         self._batch.add(words, None)
         return self
 
     def execute(self, *, raise_on_error: bool = True) -> list[Any]:
-        """Send what is queued; one result a command. Raises the first error, or leaves errors among the results."""
+        """Send the queued commands and return one result per command.
+
+        The first error is raised, unless ``raise_on_error`` is false: then errors are returned as results.
+        """
         requests = self._batch.requests()
         self._run(requests)
         return self._batch.results(requests, raise_on_error=raise_on_error)
@@ -207,9 +214,9 @@ class Pipeline(PipelineCommands[T]):
 
 
 class Transaction(Commands[T]):
-    """Watched keys on a connection of its own. Reads are answered at once; writes go through :meth:`multi`.
+    """An optimistic transaction on a dedicated connection. Reads run immediately; writes go through :meth:`multi`.
 
-    Not repeated by itself: another connection would not have the watches. See :meth:`RaftKV.transaction`.
+    It is not retried automatically, because a new connection would lack the watches. See :meth:`RaftKV.transaction`.
     """
 
     def __init__(self, policy: Policy, pool: Pool, keys: Sequence[Word], *, decode: bool) -> None:
@@ -222,7 +229,7 @@ class Transaction(Commands[T]):
         self._clean = False
 
     def multi(self) -> Pipeline[T]:
-        """The writes: its ``execute()`` applies all of them, or raises WatchError and applies none."""
+        """Return the pipeline for the writes. Its ``execute()`` applies all of them, or none and raises WatchError."""
         return Pipeline(Batch(transaction=True, decode=self._decode), self._commit)
 
     def __enter__(self) -> Self:

@@ -1,7 +1,7 @@
-"""Our clients for programs that were written for Bolt's: ``from raftkv.client import BoltClient``.
+"""Compatibility clients for programs written against Bolt's client: ``from raftkv.client import BoltClient``.
 
-Only what contradicts :class:`~raftkv.client.RaftKV` is here. Above all that is the order of ``setex``, which cannot be
-guessed from a call: ``setex(key, "1", 60)`` is valid in both.
+This module overrides only the methods that differ from :class:`~raftkv.client.RaftKV`. The main one is ``setex``, whose
+argument order cannot be inferred from a call: ``setex(key, "1", 60)`` is valid in both.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from raftkv.client.commands import Caller
 from raftkv.client.words import Span, Word, done, in_seconds, info, report
 
 STATS: Final = ("INFO", "server", "clients", "stats", "commandstats", "keyspace")
-"""The command whose reply :func:`stats_of` reads."""
+"""The INFO command whose reply :func:`stats_of` parses."""
 
 
 def stats_of(reply: Any) -> dict[str, int]:
-    """A node's counters under Bolt's names."""
+    """Convert an INFO reply to counters with Bolt's names."""
     fields = info(reply)
 
-    def total(names: str) -> int:  # of values such as calls=3,usec=... and keys=2,expires=...
+    def total(names: str) -> int:  # sums the first number of values such as calls=3,usec=... and keys=2,expires=...
         return sum(int(re.split("[=,]", value)[1]) for name, value in fields.items() if re.fullmatch(names, name))
 
     return {
@@ -46,31 +46,33 @@ def _status_of(reply: list[Any]) -> dict[str, Any]:
 
 
 class _BoltCalls(Caller[str]):
-    """The results are ``Any``, because the asyncio client's are awaited."""
+    """The methods with Bolt's signatures. They return ``Any`` because the asyncio client returns awaitables."""
 
     def setex(self, key: Word, value: Word, seconds: Span) -> Any:
-        """Store ``value`` for some seconds."""
+        """Set ``key`` to ``value`` with a TTL in seconds."""
         return self._call("SETEX", key, in_seconds(seconds), value, shape=done)
 
     def exists(self, key: Word) -> Any:
-        """Whether there is such a key."""
+        """Return whether the key exists."""
         return self._call("EXISTS", key, shape=bool)
 
     def smembers(self, key: Word) -> Any:
-        """The members, as a list."""
+        """Return the members of a set as a list."""
         return self._call("SMEMBERS", key)
 
     def stats(self) -> Any:
-        """Counters of the node that answers: see :func:`stats_of`."""
+        """Return the counters of the node that serves the request; see :func:`stats_of`."""
         return self._call(*STATS, shape=stats_of)
 
     def cluster_status(self) -> Any:
-        """``node_id``, ``role`` and addresses of the node that answers, and the same of its ``peers``."""
+        """Return the ``node_id``, ``role`` and addresses of the serving node, and the same for each of its
+        ``peers``.
+        """
         return self._call("RAFT.NODES", shape=_status_of)
 
 
-class BoltClient(_BoltCalls, RaftKV[str]):  # type: ignore[misc]  # other signatures are its purpose
-    """:class:`~raftkv.client.RaftKV` that answers with text, and takes Bolt's calls."""
+class BoltClient(_BoltCalls, RaftKV[str]):  # type: ignore[misc]  # the signatures differ on purpose
+    """A :class:`~raftkv.client.RaftKV` that returns ``str`` and has Bolt's method signatures."""
 
     def __init__(self, nodes: Sequence[str] | None = None, **options: Unpack[ClientOptions]) -> None:
         super().__init__(nodes, decode_responses=True, **options)

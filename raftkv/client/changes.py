@@ -1,4 +1,7 @@
-"""Iterators over changes and messages, blocking and asyncio. Each has its own connection, for one thread or task."""
+"""Blocking and asyncio iterators over key changes and pub/sub messages.
+
+Each iterator has its own connection and must be used by one thread or task.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ class _Blocking(Listening[News]):
 
 
 class _Awaiting(Listening[News]):
-    """A wait that is cancelled loses nothing."""
+    """The asyncio iterator. Cancelling a wait loses no events."""
 
     _connection: streams.Connection | None
 

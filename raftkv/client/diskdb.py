@@ -1,7 +1,7 @@
-"""Our client for programs that were written for DiskDB's: ``from raftkv.client import DiskDB``.
+"""A compatibility client for programs written against DiskDB's client: ``from raftkv.client import DiskDB``.
 
-Only what contradicts :class:`~raftkv.client.RaftKV` is here. Above all, a pipeline is sent at the end of its ``with``
-block, where ours forgets what was not executed.
+This module overrides only the behaviour that differs from :class:`~raftkv.client.RaftKV`. Most importantly, a DiskDB
+pipeline is sent at the end of its ``with`` block, whereas a RaftKV pipeline discards unexecuted commands there.
 """
 
 from __future__ import annotations
@@ -21,18 +21,21 @@ DiskDBError = RaftKVError
 
 
 class TypeMismatchError(ResponseError):
-    """The key holds another type than the command works on."""
+    """The key holds the wrong type of value for the command."""
 
 
 class UnreachableError(NoLeaderError, ConnectionError):
-    """No node served before the deadline, and nothing was done. A write in doubt is UnknownOutcomeError instead."""
+    """No node served the request before the deadline, and it had no effect.
+
+    A write that may have taken effect raises UnknownOutcomeError instead.
+    """
 
 
 class SendingPipeline(Pipeline[str]):
-    """Sends what is queued when its ``with`` block ends without an exception."""
+    """A pipeline that sends its queued commands when its ``with`` block exits without an exception."""
 
     def execute(self, *, raise_on_error: bool = True) -> list[Any]:
-        """Send what is queued now. If that fails, the end of the block does not send it again: it may have happened."""
+        """Send the queued commands now. After a failure they are not sent again, because they may have taken effect."""
         try:
             return super().execute(raise_on_error=raise_on_error)
         finally:
@@ -47,29 +50,29 @@ class SendingPipeline(Pipeline[str]):
 
 
 class Commit(Pipeline[str]):
-    """Commands that are applied as one by :meth:`commit`, and forgotten without it."""
+    """A transaction whose commands are applied atomically by :meth:`commit`, and discarded otherwise."""
 
     def commit(self) -> list[Any]:
-        """As :meth:`execute`."""
+        """Apply the queued commands, like :meth:`execute`."""
         return self.execute()
 
 
 class DiskDB(RaftKV[str]):
-    """:class:`~raftkv.client.RaftKV` that answers with text, and has DiskDB's pipelines and errors."""
+    """A :class:`~raftkv.client.RaftKV` that returns ``str`` and has DiskDB's pipelines and errors."""
 
     def __init__(self, nodes: Sequence[str] | None = None, **options: Unpack[ClientOptions]) -> None:
         super().__init__(nodes, decode_responses=True, **options)
 
     def pipeline(self, *, transaction: bool = False) -> SendingPipeline:
-        """``with db.pipeline() as pipe: pipe.incr("a"); pipe.incr("b")``."""
+        """Return a self-sending pipeline: ``with db.pipeline() as pipe: pipe.incr("a"); pipe.incr("b")``."""
         return SendingPipeline(Batch(transaction=transaction, decode=True), self._run)
 
-    def transaction(self) -> Commit:  # type: ignore[override]  # another signature is its purpose
-        """``with db.transaction() as tx: tx.decr("a"); tx.incr("b"); tx.commit()``."""
+    def transaction(self) -> Commit:  # type: ignore[override]  # the signature differs on purpose
+        """Return a transaction: ``with db.transaction() as tx: tx.decr("a"); tx.incr("b"); tx.commit()``."""
         return Commit(Batch(transaction=True, decode=True), self._run)
 
     def type(self, key: Word) -> str:
-        """As TYPE says it, but ``json`` for a document."""
+        """Return the key's type as TYPE does, except that a document is ``json``."""
         name = super().type(key)
         return "json" if name == "ReJSON-RL" else name
 

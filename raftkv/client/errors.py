@@ -1,6 +1,6 @@
-"""Errors that only a client raises. All others come from :mod:`raftkv.errors` and the server.
+"""Errors raised only by the client. All other errors come from :mod:`raftkv.errors` and the server.
 
-What a caller may do is in ``definite``: True, the operation certainly did not happen; False, it is not known.
+An error's ``definite`` attribute is True if the operation definitely did not happen, and False if that is unknown.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from raftkv.protocol.decoder import ResponseError
 
 
 class WatchError(RaftKVError):
-    """A watched key changed: nothing of the transaction was applied. Read again, try again."""
+    """A watched key changed, so the transaction was not applied. Read the keys again and retry."""
 
     code = "WATCH"
 
@@ -19,23 +19,23 @@ class WatchError(RaftKVError):
 
 
 class SessionExpiredError(UnknownOutcomeError):
-    """The session ended while a write was in doubt, so its first answer cannot be asked for any more."""
+    """The session expired while a write's outcome was unknown, so the original reply can no longer be retrieved."""
 
     code = "SESSIONEXPIRED"
 
 
 class ConnectionLostError(RaftKVError):
-    """A node could not be reached, or the connection broke before anything was asked of it."""
+    """A node was unreachable, or the connection broke before a request was sent."""
 
     code = "CONNECTION"
 
 
 class NoAnswerError(ConnectionLostError):
-    """A node was silent for too long."""
+    """A node did not reply in time."""
 
 
 class TlsError(ConnectionLostError):
-    """A node and this client do not agree on TLS, or one does not accept the other's certificate."""
+    """Only one side uses TLS, or one side rejected the other's certificate."""
 
     code = "TLS"
 

@@ -1,4 +1,4 @@
-"""Following changes from node to node: from which entry on, and what is too old. No I/O."""
+"""The sans-I/O logic of a change stream: tracks the log index to resume from, and handles compacted history."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ _TOO_OLD: Final = "TOOOLD"
 
 @dataclass(frozen=True)
 class Change(Generic[T]):
-    """A key, right after something has happened to it."""
+    """A change to a key, with the key's state immediately afterwards."""
 
     index: int
-    """The entry of the log, which may have several changes."""
+    """The index of the log entry. One entry may produce several changes."""
     key: T
     cause: str
     """The name of the command in lower case, or ``expired``."""
     type: str
-    """As TYPE says it; ``none``: the key is gone."""
+    """The key's type as TYPE reports it; ``none`` if the key was removed."""
     value: T | None
-    """Of a string."""
+    """The new value if the key is a string, otherwise None."""
     expires_ms: int | None
-    """Since 1970."""
+    """The key's expiry time in milliseconds since the epoch, if any."""
 
 
 class Following(Listening[Change[T]]):
-    """What the blocking and the asyncio iterator over changes have in common."""
+    """The state shared by the blocking and asyncio iterators over changes."""
 
     _subject = "changes"
 
@@ -50,12 +50,12 @@ class Following(Listening[Change[T]]):
         super().__init__(policy, decode=decode)
         self._words = [to_bytes(word) for pair in named for word in pair]
         self._heard = after
-        """All changes up to this entry have arrived."""
+        """The log index up to which all changes have been received."""
         self._too_old: dict[str, RaftKVError] = {}
 
     @property
     def index(self) -> int | None:
-        """All changes up to this entry have been handed out: ``after=index`` goes on from here. None before the start."""
+        """The log index up to which all changes have been delivered; pass it as ``after`` to resume. None at first."""
         return self._arrived[0][0] - 1 if self._arrived else self._heard
 
     def _take(self) -> Change[T]:
@@ -75,7 +75,7 @@ class Following(Listening[Change[T]]):
                     self._heard, self._budget, self._too_old = index, None, {}
                 if kind == b"unwatched":
                     raise ResponseError(content.decode())
-                if self._budget is not None and self._budget.left_s() <= 0:  # nothing happens, and the node lasts
+                if self._budget is not None and self._budget.left_s() <= 0:  # no changes, but the connection has proved stable
                     self._budget = None
                 self._arrived.extend((index, row) for row in content)
             elif len(self._greeting) < self._policy.hello()[1]:
@@ -93,6 +93,6 @@ class Following(Listening[Change[T]]):
             self._too_old[self._address] = error
         if len(self._too_old) >= len(self._policy.nodes):
             self._failure = error
-        elif self._too_old and isinstance(self._failure, NoLeaderError):  # says more than that time is up
+        elif self._too_old and isinstance(self._failure, NoLeaderError):  # more informative than a timeout
             self._failure = next(iter(self._too_old.values()))
         return 0.0 if self._failure else pause_s

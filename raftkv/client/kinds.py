@@ -1,7 +1,7 @@
-"""Which commands write, which only read, and which a pooled connection must not send.
+"""Classifies commands as reads, writes, or commands that a pooled connection must not send.
 
-The client knows no command table (that is the server's); a test compares these names with it. A command in neither
-set is sent at most once.
+The client does not import the server's command table; a test checks these sets against it. A command that is neither a
+known read nor a known write is sent at most once.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ BOUND_TO_CONNECTION: Final = _names("""
     ASKING AUTH DISCARD EXEC HELLO MONITOR MULTI PSUBSCRIBE QUIT RAFT.SESSION READ READONLY READWRITE RESET SELECT SUBSCRIBE
     RAFT.ONCE RAFT.UNWATCH RAFT.WATCH SSUBSCRIBE UNSUBSCRIBE UNWATCH WATCH
 """)
-"""They change the connection, which another caller gets next."""
+"""Commands that change the connection's state, which would leak to the next user of a pooled connection."""
 _TIMEOUT_AT: Final = dict.fromkeys(_names("BLMOVE BLPOP BRPOP BRPOPLPUSH BZPOPMAX BZPOPMIN"), -1) | {
     b"BLMPOP": 1,
     b"BZMPOP": 1,
@@ -57,9 +57,9 @@ _STREAM_OPTIONS: Final = {b"COUNT": 2, b"GROUP": 3, b"NOACK": 1}
 
 
 def kind_of(argv: Sequence[bytes]) -> Kind:
-    """What decides whether ``argv`` may be repeated.
+    """Return the request kind of ``argv``, which determines whether it may be retried.
 
-    Raises CommandError for a command that would leave its mark on the connection.
+    Raises CommandError for a command that would change the state of a pooled connection.
     """
     name = argv[0].upper()
     if name in READS:
@@ -76,11 +76,11 @@ def kind_of(argv: Sequence[bytes]) -> Kind:
 
 
 def patience_s(argv: Sequence[bytes]) -> float:
-    """For how long the server may keep ``argv`` waiting, at its own wish."""
+    """Return how many seconds ``argv`` asks the server to block: 0 if it does not block, infinity for no timeout."""
     name, seconds = argv[0].upper(), -1.0
     if name not in _TIMEOUT_AT and not name.startswith(b"XREAD"):
         return 0.0
-    with suppress(IndexError, ValueError):  # the server says what is wrong
+    with suppress(IndexError, ValueError):  # the server reports the syntax error
         if name in _TIMEOUT_AT:
             seconds = float(argv[_TIMEOUT_AT[name]])
         else:

@@ -1,4 +1,4 @@
-"""A connection on which a node tells things unasked: where to make it, and when to give up. No I/O."""
+"""The sans-I/O base of push subscriptions: chooses a node, reconnects, and decides when to give up."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from raftkv.protocol.encoder import encode_command
 News = TypeVar("News")
 
 SILENCE_S_MIN: Final = 2.0
-"""A node that tells of changes says something twice a second."""
+"""Minimum read timeout. A node that streams changes sends a message twice a second."""
 _ELSEWHERE: Final = frozenset({"CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF", "UNKNOWN", "TOOOLD"})
-"""Another node, or a later attempt, may do better."""
+"""Error codes after which another node, or a later attempt, may succeed."""
 
 
 class Listening(ABC, Generic[News]):
-    """What the iterators of :mod:`raftkv.client.changes` have in common."""
+    """The state shared by all iterators in :mod:`raftkv.client.changes`."""
 
     _subject: str
-    """What is told of, for errors."""
+    """What the subscription delivers, for error messages."""
 
     def __init__(self, policy: Policy, *, decode: bool) -> None:
         self._policy = policy
@@ -34,11 +34,11 @@ class Listening(ABC, Generic[News]):
         self._connection: Any = None
         self._greeting: list[Any] = []
         self._watches = False
-        """The node has confirmed the request."""
+        """Whether the node has confirmed the subscription."""
         self._budget: Budget | None = None
-        """Since the first failure that no progress has followed."""
+        """The retry budget, which starts at the first failure and is reset by progress."""
         self._failure: RaftKVError | None = None
-        """Raised when all that arrived before it has been handed out."""
+        """The fatal error, raised once all earlier events have been delivered."""
         self._silence_s = max(SILENCE_S_MIN, policy.options.attempt_timeout_s)
 
     def close(self) -> None:
@@ -47,32 +47,32 @@ class Listening(ABC, Generic[News]):
 
     @abstractmethod
     def _request(self) -> list[bytes]:
-        """The command that makes a node tell."""
+        """Return the command that starts the subscription."""
 
     @abstractmethod
     def _hear(self, said: Iterable[Any]) -> None:
-        """Raises RaftKVError when this connection is of no use any more."""
+        """Process replies and push messages. Raises RaftKVError if the connection is no longer usable."""
 
     @abstractmethod
     def _take(self) -> News:
-        """The oldest of what has arrived."""
+        """Remove and return the oldest buffered event."""
 
     def _begin(self) -> bytes:
-        """Choose a node; what to say to it."""
+        """Choose a node, and return the handshake and subscription request to send to it."""
         self._address, self._greeting = self._policy.nodes.pick(spread=True), []
         return self._policy.hello()[0] + encode_command(self._request())
 
     def _go_on(self) -> bytes:
-        """What to say on a connection that stands."""
+        """Return the bytes to send on an established connection before the next read."""
         return b""
 
     def _lost(self, error: RaftKVError) -> float:
-        """Give the connection up; seconds until the next attempt, if there is to be one."""
+        """Close the connection after ``error``. Return the delay before the next attempt, or record a fatal error."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None
         if self._watches and isinstance(error, ConnectionLostError):
-            self._budget = None  # that attempt had succeeded
+            self._budget = None  # the last attempt had succeeded, so start a new budget
         self._watches = False
         budget = self._budget = self._budget or Budget(self._policy)
         if isinstance(error, TlsError):

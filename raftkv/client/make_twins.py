@@ -1,6 +1,6 @@
-"""Derives ``twins.pyi``, the types of the asyncio and pipeline methods, from the blocking ones.
+"""Generates ``twins.pyi``, the type stubs of the asyncio and pipeline methods, from the blocking methods.
 
-Run it after changing a command's method: ``python -m raftkv.client.make_twins``.
+Run ``python -m raftkv.client.make_twins`` after changing a command method.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _CALL: Final = "    def _call(self, *words: Word, shape: Shape | None = None) ->
 
 
 def render() -> str:
-    """The text of ``twins.pyi``."""
+    """Return the contents of ``twins.pyi``."""
     methods = list(_methods())
     overloaded = {name for is_overload, name, _, _ in methods if is_overload}
     awaited = [
@@ -54,7 +54,7 @@ def render() -> str:
 
 
 def _methods() -> Iterator[tuple[bool, str, str, str]]:
-    """(whether it is an overload, name, arguments, result type) of every public method, group by group."""
+    """Yield (is overload, name, arguments, return type) for every public method of every command group."""
     for group in Commands.__mro__:
         if not issubclass(group, Caller) or group in {Commands, Caller}:
             continue
@@ -66,7 +66,7 @@ def _methods() -> Iterator[tuple[bool, str, str, str]]:
 
 
 def _plain(text: str) -> str:
-    """Double quotes, and no type that the method of the same name would hide."""
+    """Use double quotes, and qualify the type ``set``, which the method of the same name would shadow."""
     return re.sub(r"\bset\[", "builtins.set[", text.replace("'", '"'))
 
 

@@ -1,4 +1,4 @@
-"""Which nodes there are, which of them leads, and which are not worth asking now: what a client has learnt so far."""
+"""The client's view of the cluster: the known nodes, the leader, and the nodes that recently failed."""
 
 from __future__ import annotations
 
@@ -7,28 +7,28 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 NODES_MAX: Final = 64
-"""Addresses remembered besides those that the client was given."""
+"""Maximum number of discovered addresses, in addition to the seed addresses."""
 AVOID_S: Final = 2.0
-"""How long a node that could not be reached is asked last."""
+"""How long an unreachable node is tried last."""
 LEADER_CHECK_S: Final = 15.0
-"""A follower serves by forwarding and says nothing of it, so who leads is asked anew at this interval."""
+"""Interval between leader checks. Followers forward requests silently, so a leader change is otherwise not noticed."""
 LEADER_SEARCH_S: Final = 0.2
-"""The same while no leader is known."""
+"""Interval between leader checks while no leader is known."""
 
 STATUS: Final = [b"RAFT.STATUS", b"role", b"leader", b"halted", b"client_addresses"]
-"""What :meth:`Nodes.learn` reads."""
+"""The command whose reply :meth:`Nodes.learn` parses."""
 
 
 class Nodes:
-    """Shared by all operations of a client, and safe to use from several threads. Addresses are host:port."""
+    """The known nodes, as host:port addresses. Shared by all operations of a client, and thread-safe."""
 
     def __init__(self, given: Sequence[str], monotonic: Callable[[], float]) -> None:
-        """``given`` are any members; the others are learnt."""
+        """Start from the seed addresses ``given``. The other members are discovered later."""
         self.leader: str | None = None
         self._given = tuple(given)
         self._monotonic = monotonic
         self._known = list(dict.fromkeys(given))
-        self._avoid: dict[str, float] = {}  # address to when it may be asked again
+        self._avoid: dict[str, float] = {}  # address -> time until which it is tried last
         self._checked = monotonic()
         self._turn = 0
         self._lock = threading.Lock()
@@ -38,12 +38,13 @@ class Nodes:
 
     @property
     def check_is_due(self) -> bool:
-        """Whether a node should be asked who leads."""
+        """Whether the next request should also ask which node is the leader."""
         return self._monotonic() - self._checked > (LEADER_CHECK_S if self.leader else LEADER_SEARCH_S)
 
     def pick(self, *, spread: bool = False) -> str:
-        """The leader if it is known and not down, else (or to ``spread``) the nodes in turn,
-        those that are down last.
+        """Return the leader if it is known and healthy, otherwise the next node in round-robin order.
+
+        With ``spread``, always use round-robin order. Nodes that recently failed come last.
         """
         with self._lock:
             if self.leader is not None and not spread and not self._avoided(self.leader):
@@ -54,7 +55,7 @@ class Nodes:
             return next((one for one in order if not self._avoided(one)), order[0])
 
     def learn(self, address: str, status: Any) -> str:
-        """Take note of the RAFT.STATUS of a node; why that node has stopped, if it has."""
+        """Update the view from a node's RAFT.STATUS. Return why that node has halted, or an empty string."""
         if isinstance(status, list):
             status = dict(zip(status[::2], status[1::2], strict=False))
         if not isinstance(status, dict):
@@ -63,14 +64,14 @@ class Nodes:
         members = [one.decode() for one in status.get(b"client_addresses", ())]
         if halted:
             self.failed(address)
-            with self._lock:  # it was removed, perhaps, as all that this client knows: it tells who was there then
+            with self._lock:  # this may be a removed node and the only one known, so keep the members it lists
                 self._are([*self._known, *members])
             return halted
         with self._lock:
             self._checked = self._monotonic()
             leads = status.get(b"role") == b"leader"
             leader = address if leads else status.get(b"leader", b"").decode()
-            if leader:  # who knows no leader may have been away, and know long gone members
+            if leader:  # a node without a leader may have a stale member list
                 self._are(members)
             if leader and not self._avoided(leader):
                 self._follow(leader)
@@ -79,7 +80,7 @@ class Nodes:
         return ""
 
     def failed(self, address: str) -> None:
-        """Ask it last for a while."""
+        """Record that a node failed, so that it is tried last for a while."""
         with self._lock:
             now = self._monotonic()
             self._avoid = {one: until for one, until in self._avoid.items() if until > now} | {address: now + AVOID_S}
@@ -87,18 +88,18 @@ class Nodes:
                 self.leader = None
 
     def follow(self, leader: str) -> None:
-        """A node says that this one leads."""
+        """Record the leader that a redirect named."""
         with self._lock:
             self._follow(leader)
 
     def leads_no_more(self, address: str) -> None:
-        """A node that was taken for the leader refuses."""
+        """Forget the leader if it is ``address``, which has just rejected a request."""
         with self._lock:
             if self.leader == address:
                 self.leader = None
 
     def _are(self, members: list[str]) -> None:
-        """These are the members now. Others are forgotten, but for those that the client was given."""
+        """Replace the known nodes with ``members`` plus the seed addresses."""
         if members:
             self._known = list(dict.fromkeys([*members[:NODES_MAX], *self._given]))
 

@@ -1,20 +1,20 @@
-"""Where to send, what to send again, and what an answer means: every decision of the client, and no I/O.
+"""The client's sans-I/O core: routing, retries, sessions and the interpretation of replies.
 
-:meth:`Policy.run` is a generator. It yields what it wants done (:class:`Exchange`, :class:`Wait`) and is sent an
-:class:`Outcome`; the blocking and the asyncio client are two loops that do it. So both behave the same, and a test
-can play the cluster.
+:meth:`Policy.run` is a generator. It yields effects (:class:`Exchange`, :class:`Wait`) and is sent an :class:`Outcome`
+for each. The blocking and asyncio clients are two loops that perform the effects, so both behave the same, and a test
+can stand in for the cluster.
 
-What may be repeated
+When a request is retried
     ==============  =========================================================================================
     read            always: it changes nothing
-    write           always, under the same session and sequence: the server answers a repetition with what it
-                    answered the first time (Raft thesis 6.3), so that a write happens exactly once
-    anything else   only while it certainly did not happen; a lost answer is UnknownOutcomeError
+    write           always, with the same session and sequence number: the server returns the cached reply
+                    to a duplicate (Raft thesis 6.3), so the write takes effect exactly once
+    anything else   only if it definitely did not happen; a lost reply is UnknownOutcomeError
     ==============  =========================================================================================
 
-Caveats: a pipeline keeps its order on one connection, but a command of it that is refused in the middle of a change
-of leader is sent again after those that were not; what must stay together belongs in a transaction. A session that
-the server has forgotten cannot answer for a write in doubt (SessionExpiredError).
+Caveats: a pipeline keeps its order on one connection, but a command rejected during a leader change is retried after
+later commands that succeeded. Use a transaction for commands that must stay together. If the session has expired on the
+server, the outcome of an in-doubt write cannot be recovered (SessionExpiredError).
 """
 
 from __future__ import annotations
@@ -35,31 +35,33 @@ from raftkv.protocol.decoder import ResponseError
 from raftkv.protocol.encoder import encode_commands
 
 EXCHANGE_COMMANDS_MAX: Final = 512
-"""A longer pipeline goes in several exchanges: the server sheds clients that send without reading."""
+"""A longer pipeline is split into several exchanges, because the server drops clients that send without reading."""
 EXCHANGE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""As EXCHANGE_COMMANDS_MAX, in bytes; a single larger request goes by itself."""
+"""The same limit in bytes. A single larger request is sent on its own."""
 OUTSTANDING_MAX: Final = 1024
-"""Sequences between the oldest unanswered and the newest of a session; beyond that a new session is opened."""
+"""Maximum distance from a session's oldest unanswered sequence number to its newest. Beyond it, a new session opens."""
 BACKOFF_S_MIN: Final = 0.01
 BACKOFF_S_MAX: Final = 0.5
 OPENING_POLL_S: Final = 0.005
-"""While one operation opens the session, the others that need it look again at this interval."""
+"""Polling interval for operations that wait while another operation opens the session."""
 PATIENCE_S_MAX: Final = 86_400.0
-"""Who wants to wait longer for an element asks again then."""
+"""Maximum blocking time of one attempt. A command with a longer timeout is then sent again."""
 
 _REFUSED: Final = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MASTERDOWN", "READONLY"})
-"""The command certainly did not happen, and may later or elsewhere."""
+"""Error codes meaning that the command definitely did not happen, but may succeed later or on another node."""
 _IN_DOUBT: Final = frozenset({"UNKNOWN", "MISCONF"})
-"""The command may have happened: leadership was lost, or the node stopped, in the middle."""
+"""Error codes meaning that the command may have happened: the node lost leadership or stopped while handling it."""
 _FULL: Final = "NOSPACE"
-"""This attempt did not happen, because a member's disk is full. It is refused before anybody
-asks what became of one before."""
+"""Error code for a full disk. The attempt did not happen, but an earlier attempt may have.
+
+The server returns this error before it checks the session for a duplicate.
+"""
 _NO_ACCESS: Final = frozenset({"NOAUTH", "WRONGPASS", "NOPERM"})
 _READS: Final = re.compile(r"linearizable|bounded \d{1,9}|token|local")
 
 
 class Kind(Enum):
-    """What decides whether a request may be repeated; see the module's text."""
+    """The class of a request, which determines whether it may be retried. See the module docstring."""
 
     READ = "read"
     WRITE = "write"
@@ -74,20 +76,20 @@ class Exchange:
     payload: bytes
     replies: int
     timeout_s: float
-    """For the node, from having a connection or beginning to make one."""
+    """Timeout for the node, counted from when a connection is obtained or starts being opened."""
     wait_s: float
-    """For all, waiting for a connection of the pool included."""
+    """Overall timeout, including the wait for a pooled connection."""
     connection: Any = None
-    """Use this held connection instead of one of the pool."""
+    """A held connection to use instead of one from the pool."""
     hold: bool = False
-    """If all goes well, do not give the connection back to the pool; it comes with the outcome."""
+    """Whether to keep the connection after a success and return it in the outcome, instead of releasing it."""
     patience_s: float = 0.0
-    """So much longer than both times the replies may take."""
+    """Extra time allowed for the replies of blocking commands, added to both timeouts."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Do nothing for a while."""
+    """An effect that sleeps for ``seconds``."""
 
     seconds: float
 
@@ -97,13 +99,13 @@ Effect: TypeAlias = "Exchange | Wait"
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What became of an effect."""
+    """The result of performing an effect."""
 
     replies: Sequence[Any] = ()
-    """In order; fewer than asked for if ``error`` is set."""
+    """The replies in order. There may be fewer than requested if ``error`` is set."""
     error: RaftKVError | None = None
     sent: bool = True
-    """False when nothing of the payload can have reached the node."""
+    """False if no part of the payload can have reached the node."""
     connection: Any = None
 
 
@@ -112,7 +114,7 @@ Flow: TypeAlias = Generator[Effect, Outcome, None]
 
 @dataclass(slots=True, eq=False)
 class Session:
-    """A client session of the server: numbers for writes, and which of them are unanswered."""
+    """The client's side of a session: assigns sequence numbers to writes and tracks the unanswered ones."""
 
     identity: bytes
     _next: int = 1
@@ -120,7 +122,7 @@ class Session:
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def take(self) -> int | None:
-        """The next sequence; None when one more could exceed the replies that the server keeps."""
+        """Return the next sequence number, or None if another could exceed the number of replies the server caches."""
         with self._lock:
             sequence = self._next
             if sequence - next(iter(self._outstanding), sequence) >= OUTSTANDING_MAX:
@@ -130,33 +132,35 @@ class Session:
             return sequence
 
     def answered(self, sequence: int) -> None:
-        """``sequence`` will not be asked for again."""
+        """Record that ``sequence`` will not be retried."""
         with self._lock:
             self._outstanding.pop(sequence, None)
 
     def acknowledged(self) -> int:
-        """The highest sequence up to which nothing will be asked for again: the server forgets those replies."""
+        """Return the highest sequence number up to which nothing will be retried, so the server may drop
+        those replies.
+        """
         with self._lock:
             return next(iter(self._outstanding), self._next) - 1
 
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """One command, or several as one transaction, and in the end its reply."""
+    """One command or one transaction, with its retry state and eventually its reply."""
 
     commands: Sequence[Sequence[bytes]]
     kind: Kind
     atomic: bool = False
-    """MULTI ... EXEC around the commands."""
+    """Whether the commands are wrapped in MULTI and EXEC."""
     reply: Any = None
     """The server's reply; an exception instance if it failed."""
     done: bool = False
     in_doubt: bool = False
-    """It was sent at least once without an answer."""
+    """Whether an attempt may have taken effect without returning a reply."""
     session: Session | None = None
     sequence: int = 0
     patience_s: float = 0.0
-    """For how long it asks the server to wait for an element: that time is no failure, and counts for no deadline."""
+    """How long the command may block on the server. That time does not count against any deadline."""
 
     @property
     def replies(self) -> int:
@@ -164,12 +168,12 @@ class Request:
         return len(self.commands) + 2 if self.atomic else 1
 
     def finish(self, reply: Any) -> None:
-        """Set the reply."""
+        """Complete the request with ``reply``."""
         self.reply = reply
         self.done = True
 
     def argvs(self) -> Iterable[Sequence[bytes]]:
-        """The commands to send for one attempt."""
+        """Return the commands to send for one attempt."""
         if not self.atomic:
             return (self._last(self.commands[0]),)
         return ([b"MULTI"], *self.commands, self._last([b"EXEC"]))
@@ -184,25 +188,27 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Options(TlsOptions):
-    """What a client is told at construction. Times in seconds."""
+    """The options that a client is constructed with. Times are in seconds."""
 
     nodes: tuple[str, ...]
-    """host:port of any members; the others are learnt."""
+    """The host:port addresses of any members. The client discovers the rest."""
     deadline_s: float = 10.0
-    """For an operation with all its repetitions."""
+    """Deadline for one operation, including all retries."""
     attempt_timeout_s: float = 3.0
-    """For one exchange with one node, connecting included."""
+    """Timeout for one exchange with one node, including connecting."""
     username: str | None = None
     password: str | None = field(default=None, repr=False)
     db: int | str = 0
-    """Number, or a name that the servers know (their setting ``databases``)."""
+    """The database's number, or a name from the servers' ``databases`` setting."""
     client_name: str = ""
     max_connections: int = 8
-    """Open at once, to all nodes together; callers beyond that wait."""
+    """Maximum number of open connections to all nodes together. Further callers wait."""
     reads: str = "linearizable"
-    """How fresh reads have to be: ``linearizable``, ``bounded <milliseconds>``, ``token`` (what
-    :meth:`Policy.read_after` was told, and later) or ``local``. In all but the first they go to the nodes in turn;
-    writes go to the leader always."""
+    """The read consistency: ``linearizable``, ``bounded <milliseconds>``, ``token`` or ``local``.
+
+    With ``token``, reads are at least as fresh as the token given to :meth:`Policy.read_after`. In every mode except
+    ``linearizable``, reads are spread over the nodes round-robin. Writes always go to the leader.
+    """
 
     def __post_init__(self) -> None:
         if not self.nodes:
@@ -219,7 +225,7 @@ class Options(TlsOptions):
 
 
 class Budget:
-    """The time that is left for one operation, and how often it failed."""
+    """The retry budget of one operation: its deadline and its failure counts."""
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
@@ -228,18 +234,20 @@ class Budget:
         self.last_error: RaftKVError | None = None
 
     def renew(self) -> None:
-        """It went well: what fails from now on fails for the first time."""
+        """Reset the failure counts after a success."""
         self.failures = 0
         self._without_tls: set[str] = set()
         self._hops_left = len(self._policy.nodes) + 1
 
     def hop(self) -> bool:
-        """Whether to try at once: once at each node, and once more where the leader turned out to be."""
+        """Return whether to retry without backoff, which is allowed once per node and once more for the leader."""
         self._hops_left -= 1
         return self._hops_left >= 0
 
     def is_hopeless(self, address: str, error: RaftKVError) -> bool:
-        """Whether TLS has now failed with every node: waiting mends no certificate."""
+        """Record a TLS failure, and return whether TLS has now failed with every node, so that retrying is
+        pointless.
+        """
         if isinstance(error, TlsError):
             self._without_tls.add(address)
         return isinstance(error, TlsError) and len(self._without_tls) >= len(self._policy.nodes)
@@ -248,16 +256,16 @@ class Budget:
         return self.until - self._policy.monotonic()
 
     def backoff_s(self) -> float:
-        """Half to whole of a time that doubles with each failure, but never past the deadline."""
+        """Return the next delay: exponential backoff with jitter, capped by the deadline."""
         delay_s = min(BACKOFF_S_MAX, BACKOFF_S_MIN * (1 << min(self.failures, 16)))
         self.failures += 1
         return max(0.0, min(delay_s * self._policy.rng.uniform(0.5, 1.0), self.left_s()))
 
 
 class Policy:
-    """The state that all operations of one client share: who leads, who is down, the session.
+    """The state shared by all operations of one client: the known nodes, the leader and the session.
 
-    Safe to use from several threads: each of its changes is made under a lock, never held across a ``yield``.
+    Thread-safe: every update is made under a lock, which is never held across a ``yield``.
     """
 
     def __init__(self, options: Options, monotonic: Callable[[], float], rng: Random) -> None:
@@ -273,7 +281,7 @@ class Policy:
 
     # ---------------------------------------------------------------- connecting
     def hello(self) -> tuple[bytes, int]:
-        """What a new connection says first, and how many replies that gets."""
+        """Return the handshake for a new connection, and the number of replies it produces."""
         options = self.options
         hello = [b"HELLO", b"3"]
         if options.password is not None:
@@ -289,11 +297,11 @@ class Policy:
         return encode_commands(commands), len(commands)
 
     def greeted(self, address: str, replies: Sequence[Any]) -> bool:
-        """Whether the connection to ``address`` is to be used; if not, the leader is another and now known.
+        """Check the handshake replies. Return False if the connection should be dropped because another node is leader.
 
-        A client whose reads need not be linearizable uses all nodes. Raises AuthError when the server does not let us
-        in, NoLeaderError when it cannot serve yet, NodeStoppedError when it never will again (it was removed, say),
-        ResponseError when it refuses anything else.
+        A client with non-linearizable reads uses all nodes. Raises AuthError if authentication fails, NoLeaderError if
+        the node cannot serve yet, NodeStoppedError if it has stopped permanently (after removal, for example), and
+        ResponseError for any other error reply.
         """
         for reply in replies[:-1]:
             if isinstance(reply, ResponseError):
@@ -308,19 +316,19 @@ class Policy:
         return self.nodes.leader in {None, address} or self.options.reads != "linearizable"
 
     def read_after(self, token: int) -> None:
-        """From now on reads see what ``token`` covers; an earlier one changes nothing."""
+        """Make later reads see the writes that ``token`` covers. An older token has no effect."""
         with self._lock:
             self._token = max(self._token, token)
 
     def _blame(self, address: str, outcome: Outcome) -> None:
-        """Avoid a node that cannot be reached or does not answer. A connection that broke says less: try it again."""
+        """Deprioritize a node that is unreachable or silent. A broken connection alone is not held against the node."""
         error = outcome.error
         if isinstance(error, NoAnswerError) or (isinstance(error, ConnectionLostError) and not outcome.sent):
             self.nodes.failed(address)
 
     # ---------------------------------------------------------------- operations
     def run(self, requests: Sequence[Request]) -> Flow:
-        """Carry out ``requests`` in order; afterwards each is ``done``. Raises nothing: replies hold the errors."""
+        """Run ``requests`` in order until each is ``done``. Errors are stored as replies, not raised."""
         budget = Budget(self)
         waiting = list(requests)
         try:
@@ -338,7 +346,7 @@ class Policy:
                 self._answered(request)
 
     def _chunk(self, waiting: Sequence[Request]) -> list[Request]:
-        """As many requests as one exchange may hold, at least one."""
+        """Return the longest prefix of ``waiting`` that fits in one exchange, and at least one request."""
         chunk: list[Request] = []
         commands = size = 0
         for request in waiting:
@@ -350,7 +358,7 @@ class Policy:
         return chunk
 
     def _attempt(self, chunk: Sequence[Request], budget: Budget) -> Flow:
-        """Send ``chunk`` once, settle what was answered, and wait before the rest may be sent again."""
+        """Send ``chunk`` once, process the replies, and back off if any request must be retried."""
         if not chunk:
             return
         left_s = budget.left_s()
@@ -400,7 +408,7 @@ class Policy:
             self._blame(address, outcome)
 
     def _judge(self, request: Request, reply: Any, address: str, budget: Budget) -> None:
-        """Finish ``request`` with ``reply``, or leave it to be sent again."""
+        """Complete ``request`` with ``reply``, or leave it pending for a retry."""
         code = reply.code if isinstance(reply, ResponseError) else ""
         if code in _REFUSED:
             budget.last_error = reply
@@ -430,7 +438,7 @@ class Policy:
             self.nodes.leads_no_more(address)
 
     def _lost(self, request: Request, error: RaftKVError | None) -> None:
-        """The answer to ``request`` did not come, or says that nobody knows."""
+        """Handle a missing reply, or a reply that says the outcome is unknown."""
         if request.kind is not Kind.READ:
             request.in_doubt = True
         if request.kind is Kind.OTHER or (request.kind is Kind.WRITE and request.session is None):
@@ -448,7 +456,7 @@ class Policy:
 
     # ---------------------------------------------------------------- the session
     def _number(self, chunk: Sequence[Request], budget: Budget) -> Flow:
-        """Give each write of ``chunk`` its sequence, opening a session where needed."""
+        """Assign a sequence number to each write in ``chunk``, opening a session if needed."""
         for request in chunk:
             if request.kind is not Kind.WRITE or request.session is not None or request.done:
                 continue
@@ -464,7 +472,7 @@ class Policy:
                     return
 
     def _begin_opening(self) -> bool:
-        """Whether this operation is the one to open a session; the others wait for it."""
+        """Return whether this operation should open the session. Only one does, and the others wait."""
         with self._lock:
             if self._opening:
                 return False
@@ -472,8 +480,8 @@ class Policy:
             return True
 
     def _open(self, chunk: Sequence[Request], budget: Budget) -> Generator[Effect, Outcome, bool]:
-        """Open a session; or finish all of ``chunk`` with the reason why there is none, and return False."""
-        opening = Request([[b"RAFT.SESSION", b"OPEN"]], Kind.READ)  # may be repeated: one too many expires unused
+        """Open a session. On failure, complete all of ``chunk`` with the error and return False."""
+        opening = Request([[b"RAFT.SESSION", b"OPEN"]], Kind.READ)  # safe to retry: an unused session expires
         while not opening.done:
             yield from self._attempt([opening], budget)
         if isinstance(opening.reply, Exception):
@@ -494,7 +502,7 @@ class Policy:
         return True
 
     def _answered(self, request: Request) -> None:
-        """The sequence will not be asked for again, so the server may forget its reply."""
+        """Release the request's sequence number, so that the server may drop the cached reply."""
         if request.session is not None:
             request.session.answered(request.sequence)
 
@@ -509,10 +517,7 @@ class Policy:
 
     # ---------------------------------------------------------------- watched transactions
     def watch(self, request: Request) -> Generator[Effect, Outcome, tuple[str, Any]]:
-        """Carry out a WATCH, and hold its connection; returns (address, connection).
-
-        Raises what made it impossible.
-        """
+        """Send a WATCH and hold its connection. Return (address, connection), or raise the error that prevented it."""
         budget = Budget(self)
         while True:
             left_s = budget.left_s()
@@ -530,10 +535,11 @@ class Policy:
             yield Wait(budget.backoff_s())
 
     def converse(self, request: Request, address: str, connection: Any) -> Generator[Effect, Outcome, bool]:
-        """Carry out ``request`` once on a held connection, whose watches no other connection has.
+        """Run ``request`` once on a held connection. It cannot be retried, because the watches belong to that
+        connection.
 
-        A refusal and a broken connection are definite, except for what EXEC may have done. Returns whether EXEC was
-        answered, so that the connection has no watches left.
+        Failures are definite, except that a writing EXEC may have taken effect. Return whether EXEC completed, which
+        leaves the connection without watches.
         """
         argvs = list(request.argvs())
         timeout_s, wait_s = self.options.attempt_timeout_s, self.options.deadline_s
@@ -562,13 +568,13 @@ class Policy:
 
 
 def _not_let_in(request: Request, error: RaftKVError) -> None:
-    """No node that refuses the connection says what became of an attempt before."""
+    """Fail a request whose connection was rejected. If an earlier attempt is in doubt, the outcome stays unknown."""
     doubt = UnknownOutcomeError(f"the command may have taken effect, and cannot be asked for: {error}")
     request.finish(doubt if request.in_doubt else error)
 
 
 def _decisive(replies: Sequence[Any]) -> Any:
-    """Of a transaction's replies the first error (a refused command is why EXEC fails), else EXEC's."""
+    """Return the first error among a transaction's replies, which is why EXEC failed, or else EXEC's reply."""
     for reply in replies:
         if isinstance(reply, ResponseError):
             return reply

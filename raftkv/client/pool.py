@@ -1,7 +1,7 @@
-"""Which connection serves an exchange: the bookkeeping of a bounded and fair pool, without I/O.
+"""The sans-I/O bookkeeping of a bounded, fair connection pool.
 
-A connection that becomes free is handed to the caller that has waited longest, and not put up for grabs: the one that
-gives it back would nearly always be the first to take it again, and the others would starve.
+A released connection is handed directly to the longest-waiting caller. Otherwise the caller that released it would
+nearly always take it again first, and the other callers would starve.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ C = TypeVar("C")
 
 @dataclass(frozen=True, slots=True)
 class Grant(Generic[C]):
-    """Leave to use a connection: an idle one, or a new one (``idle`` is None) after closing ``evict``."""
+    """Permission to use a connection: the ``idle`` one or, if that is None, a new one after closing ``evict``."""
 
     idle: C | None = None
     evict: C | None = None
@@ -24,7 +24,7 @@ class Grant(Generic[C]):
 
 @dataclass(slots=True, eq=False)
 class Turn(Generic[C]):
-    """A caller in the queue. ``wake`` is called once, when there is a grant or the pool is closed."""
+    """A caller in the queue. ``wake`` is called once, when the caller gets a grant or the pool is closed."""
 
     address: str
     wake: Callable[[], None]
@@ -32,9 +32,9 @@ class Turn(Generic[C]):
 
 
 class Slots(Generic[C]):
-    """At most ``limit`` connections to all nodes together, busy ones and those being opened included.
+    """Limits the connections to all nodes together to ``limit``, counting busy ones and those being opened.
 
-    Every grant ends in one :meth:`give` or :meth:`drop`. Not safe for threads: the caller holds a lock.
+    Every grant must end in one :meth:`release` or :meth:`drop`. Not thread-safe: the caller must hold a lock.
     """
 
     def __init__(self, limit: int) -> None:
@@ -42,10 +42,12 @@ class Slots(Generic[C]):
         self._idle: defaultdict[str, list[C]] = defaultdict(list)
         self._queue: deque[Turn[C]] = deque()
         self.open = 0
-        """Connections granted or idle."""
+        """Number of connections that are granted or idle."""
 
     def enter(self, address: str, wake: Callable[[], None]) -> Turn[C]:
-        """Ask for a connection to ``address``. If the turn has no grant yet, wait until it is woken."""
+        """Request a connection to ``address``. If the returned waiter has no grant yet, the caller waits for
+        ``wake``.
+        """
         turn: Turn[C] = Turn(address, wake)
         if not self._queue:
             turn.grant = self._take(address)
@@ -54,7 +56,7 @@ class Slots(Generic[C]):
         return turn
 
     def leave(self, turn: Turn[C]) -> C | None:
-        """Stop waiting; a grant that came in the meantime goes to the next. Returns a connection to be closed."""
+        """Cancel a wait, passing any grant on to the next waiter. Return a connection that the caller must close."""
         grant = turn.grant
         if grant is None:
             if turn in self._queue:
@@ -67,17 +69,17 @@ class Slots(Generic[C]):
         return None
 
     def give(self, address: str, connection: C) -> None:
-        """Put back a connection that may be used again."""
+        """Return a reusable connection to the pool."""
         self._idle[address].append(connection)
         self._serve()
 
     def drop(self) -> None:
-        """A granted connection is closed, or could not be opened."""
+        """Free the slot of a granted connection that was closed or could not be opened."""
         self.open -= 1
         self._serve()
 
     def drain(self) -> list[C]:
-        """Take out all idle connections, to be closed, and wake all that wait."""
+        """Wake all waiters, and remove and return all idle connections for the caller to close."""
         idle = [connection for connections in self._idle.values() for connection in connections]
         self._idle.clear()
         self.open -= len(idle)
@@ -95,7 +97,7 @@ class Slots(Generic[C]):
             turn.wake()
 
     def _take(self, address: str) -> Grant[C] | None:
-        """The connection used last comes first: it is the freshest. With none to ``address``, one to another goes."""
+        """Grant the most recently used idle connection, a free slot, or the slot of another node's idle connection."""
         if self._idle[address]:
             return Grant(idle=self._idle[address].pop())
         if self.open < self._limit:

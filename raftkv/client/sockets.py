@@ -24,20 +24,20 @@ READ_BYTES: Final = 256 * 1024
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Host and port of ``host:port`` or ``[ipv6]:port``."""
+    """Split ``host:port`` or ``[ipv6]:port`` into host and port."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)
 
 
 def excused(outcome: Outcome, given_s: float, timeout_s: float) -> Outcome:
-    """A node that was given less than half of its time, because the deadline came, is not to blame for its silence."""
+    """Downgrade a timeout if the deadline left the node under half its time, so that it is not marked as failed."""
     if isinstance(outcome.error, NoAnswerError) and given_s < timeout_s / 2:
         return replace(outcome, error=ConnectionLostError(outcome.error.message))
     return outcome
 
 
 def lost(address: str, error: Exception) -> ConnectionLostError:
-    """What went wrong with a connection, in our terms."""
+    """Convert a network or protocol error to the matching :class:`ConnectionLostError`."""
     if isinstance(error, TimeoutError):
         return NoAnswerError(f"{address}: no answer in time")
     if is_mistake(error):
@@ -46,14 +46,14 @@ def lost(address: str, error: Exception) -> ConnectionLostError:
 
 
 def counted(replies: list[Any], count: int, address: str) -> Outcome:
-    """Of an exchange that has got ``count`` replies, or more."""
+    """Return the outcome of a completed exchange. More than ``count`` replies is a protocol error."""
     if len(replies) > count:
         return Outcome(replies[:count], lost(address, ProtocolError("more replies than requests")))
     return Outcome(replies)
 
 
 class Connection:
-    """One socket to one node. Any failure leaves it useless: a late reply would answer the wrong question."""
+    """A socket to one node. It is unusable after any failure, since a late reply would match the wrong request."""
 
     def __init__(self, address: str, until: float, tls: SSLContext | None = None) -> None:
         try:
@@ -81,7 +81,7 @@ class Connection:
         return counted(replies, count, self._address)
 
     def listen(self, payload: bytes, until: float) -> list[Any]:
-        """Send ``payload``, if any; the replies and messages that one read completes. Raises ConnectionLostError."""
+        """Send ``payload``, if any, and return the replies and pushes from one read. Raises ConnectionLostError."""
         try:
             if payload:
                 self._socket.settimeout(max(0.001, until - time.monotonic()))
@@ -95,19 +95,18 @@ class Connection:
             raise lost(self._address, error) from error
 
     def stale(self) -> bool:
-        """Whether an idle connection has something to read: an end of file, or a reply that nobody asked for."""
+        """Return whether an idle connection is readable, which means end of file or an unsolicited reply."""
         poll = select.poll()
         poll.register(self._socket, select.POLLIN)
         return bool(poll.poll(0))
 
     def close(self) -> None:
-        """Give up the socket."""
         with contextlib.suppress(OSError):
             self._socket.close()
 
 
 class Pool:
-    """Carries out exchanges for any number of threads over a bounded number of connections."""
+    """Performs exchanges for any number of threads over a bounded number of connections."""
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
@@ -116,7 +115,7 @@ class Pool:
         self._closed = False
 
     def perform(self, effect: Exchange) -> Outcome:
-        """Carry out one exchange; errors of the network are part of the outcome. Raises ClosedError."""
+        """Perform one exchange. Network errors are returned in the outcome. Raises ClosedError."""
         deadline = time.monotonic() + effect.wait_s
         if effect.connection is not None:
             held: Connection = effect.connection
@@ -142,7 +141,7 @@ class Pool:
         return replace(outcome, connection=connection) if hold else outcome
 
     def release(self, address: str, connection: Connection, *, reusable: bool) -> None:
-        """Give a connection back."""
+        """Return a connection to the pool, or close it if it is not reusable."""
         with self._lock:
             if reusable and not self._closed:
                 self._slots.give(address, connection)
@@ -151,14 +150,14 @@ class Pool:
                 self._slots.drop()
 
     def close(self) -> None:
-        """Close what is idle; what is busy is closed when its exchange ends."""
+        """Close the idle connections. Busy connections are closed when their exchanges end."""
         with self._lock:
             self._closed = True
             for connection in self._slots.drain():
                 connection.close()
 
     def _grant(self, address: str, deadline: float) -> Connection | None:
-        """A place in the pool: an idle connection, or None for a new one."""
+        """Acquire a pool slot. Return an idle connection, or None if the caller must open a new one."""
         while True:
             woken = threading.Event()
             with self._lock:
@@ -179,7 +178,7 @@ class Pool:
             if woken.wait(max(0.0, deadline - time.monotonic())):
                 return
             error: BaseException = BusyError(f"all {self._policy.options.max_connections} connections are in use")
-        except BaseException as interrupt:  # noqa: BLE001 -- raised again below, when the place has been given up
+        except BaseException as interrupt:  # noqa: BLE001 -- re-raised below, after leaving the queue
             error = interrupt
         with self._lock:
             evicted = self._slots.leave(turn)

@@ -20,7 +20,7 @@ from raftkv.tls.mistakes import is_mistake
 
 
 class Connection:
-    """One stream to one node. Any failure leaves it useless: a late reply would answer the wrong question."""
+    """A stream to one node. It is unusable after any failure, since a late reply would match the wrong request."""
 
     def __init__(self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -53,7 +53,7 @@ class Connection:
         return counted(replies, count, self._address)
 
     async def listen(self, payload: bytes, until: float) -> list[Any]:
-        """Send ``payload``, if any; the replies and messages that one read completes. Raises ConnectionLostError."""
+        """Send ``payload``, if any, and return the replies and pushes from one read. Raises ConnectionLostError."""
         try:
             async with asyncio.timeout_at(until):
                 if payload:
@@ -67,20 +67,19 @@ class Connection:
             raise lost(self._address, error) from error
 
     def stale(self) -> bool:
-        """Whether the server has closed an idle connection."""
+        """Return whether the server has closed an idle connection."""
         return self._reader.at_eof() or self._writer.is_closing()
 
     def close(self) -> None:
-        """Give up the stream."""
         with contextlib.suppress(RuntimeError):  # the loop is closed, and the socket with it
             if self._plain:
                 self._writer.close()
-            else:  # TLS would wait for the node to answer, and the loop may end before
+            else:  # a TLS shutdown waits for the node, and the loop may end first
                 self._writer.transport.abort()
 
 
 class Pool:
-    """Carries out exchanges for any number of tasks of one event loop over a bounded number of connections."""
+    """Performs exchanges for any number of tasks on one event loop over a bounded number of connections."""
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
@@ -88,7 +87,7 @@ class Pool:
         self._closed = False
 
     async def perform(self, effect: Exchange) -> Outcome:
-        """Carry out one exchange; errors of the network are part of the outcome. Raises ClosedError."""
+        """Perform one exchange. Network errors are returned in the outcome. Raises ClosedError."""
         now = asyncio.get_running_loop().time
         deadline = now() + effect.wait_s
         if effect.connection is not None:
@@ -115,7 +114,7 @@ class Pool:
         return replace(outcome, connection=connection) if hold else outcome
 
     def release(self, address: str, connection: Connection, *, reusable: bool) -> None:
-        """Give a connection back."""
+        """Return a connection to the pool, or close it if it is not reusable."""
         if reusable and not self._closed:
             self._slots.give(address, connection)
         else:
@@ -123,13 +122,13 @@ class Pool:
             self._slots.drop()
 
     def close(self) -> None:
-        """Close what is idle; what is busy is closed when its exchange ends."""
+        """Close the idle connections. Busy connections are closed when their exchanges end."""
         self._closed = True
         for connection in self._slots.drain():
             connection.close()
 
     async def _grant(self, address: str, deadline: float) -> Connection | None:
-        """A place in the pool: an idle connection, or None for a new one."""
+        """Acquire a pool slot. Return an idle connection, or None if the caller must open a new one."""
         while True:
             turn = None if self._closed else await self._turn(address, deadline)
             if turn is None or turn.grant is None:

@@ -1,4 +1,4 @@
-"""Listening to channels, at another node when one fails. No I/O."""
+"""The sans-I/O logic of a pub/sub subscription that moves to another node when its node fails."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftkv.protocol.replies import Push
 
 @dataclass(frozen=True)
 class Message(Generic[T]):
-    """What somebody has published. It prints as its data."""
+    """A published message. ``str()`` returns its data."""
 
     channel: T
     data: T
@@ -29,7 +29,7 @@ class Message(Generic[T]):
 
 
 class Subscribing(Listening[Message[T]]):
-    """What the blocking and the asyncio iterator over messages have in common."""
+    """The state shared by the blocking and asyncio iterators over messages."""
 
     _subject = "messages"
 
@@ -39,7 +39,7 @@ class Subscribing(Listening[Message[T]]):
         super().__init__(policy, decode=decode)
         self._words = to_words(["SUBSCRIBE", *channels])
         self._quiet = False
-        """Nothing has come for a while: a PING tells a quiet channel from a dead node."""
+        """Whether the last read timed out. A PING then distinguishes a quiet channel from a dead node."""
 
     def _request(self) -> list[bytes]:
         return self._words
@@ -63,7 +63,7 @@ class Subscribing(Listening[Message[T]]):
                 self._greeting.append(one)
                 if len(self._greeting) == replies:
                     self._policy.greeted(self._address, self._greeting)
-            elif isinstance(one, RaftKVError) and not self._watches:  # later, even a refused PING is a sign of life
+            elif isinstance(one, RaftKVError) and not self._watches:  # once subscribed, even an error reply to PING shows liveness
                 raise one
 
     def _lost(self, error: RaftKVError) -> float:

@@ -1,4 +1,4 @@
-"""The arguments with which a client speaks TLS. They are called as in redis-py."""
+"""The client's TLS options, named as in redis-py."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _VERIFIES: Final[dict[object, bool]] = {
 
 
 class TlsArguments(TypedDict, total=False):
-    """What they mean is said at :class:`TlsOptions`."""
+    """The TLS keyword arguments of a client, documented in :class:`TlsOptions`."""
 
     ssl: bool | SSLContext
     ssl_ca_certs: File
@@ -36,34 +36,34 @@ class TlsArguments(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsOptions:
-    """Part of :class:`raftkv.client.policy.Options`."""
+    """The TLS part of :class:`raftkv.client.policy.Options`."""
 
     ssl: bool | SSLContext = False
-    """True: TLS as the other options say. A context is used as it is."""
+    """True enables TLS with the other options. An SSLContext is used unchanged."""
     ssl_ca_certs: File = None
     ssl_ca_data: str | None = None
-    """The authorities to trust, as a file or as PEM text. Without either, those of the system."""
+    """The CA certificates to trust, as a file or as PEM text. Without either, the system's are used."""
     ssl_certfile: File = None
     ssl_keyfile: File = None
-    """Not needed if the key is in ``ssl_certfile``."""
+    """The private key file. Not needed if the key is in ``ssl_certfile``."""
     ssl_password: str | None = field(default=None, repr=False)
-    """Of the key."""
+    """The password of the private key."""
     ssl_cert_reqs: str | int | None = "required"
-    """``none``: any server is believed."""
+    """``none`` disables verification of the server's certificate."""
     ssl_check_hostname: bool = True
 
 
 def check_let_in(address: str, greeting: Sequence[object]) -> None:
-    """Raises TlsError if these first replies of a node say that it requires TLS."""
+    """Raise TlsError if a node's handshake replies say that it requires TLS."""
     if greeting and isinstance(first := greeting[0], ResponseError) and first.code == PLAIN_CODE:
         raise TlsError(f"{address}: {first.message}")
 
 
 class Contexts:
-    """Gives each new connection its context: made again when the files have changed, as renewed certificates do."""
+    """Provides the SSL context for new connections, and rebuilds it when the certificate files change."""
 
     def __init__(self, options: TlsOptions) -> None:
-        """Raises ValueError for options that do not go together, ConfigError for files that cannot be used."""
+        """Load the files. Raises ValueError for inconsistent options, and ConfigError for unusable files."""
         if options.ssl is not True and (options.ssl_ca_certs or options.ssl_ca_data or options.ssl_certfile):
             raise ValueError("ssl: must be True where certificates are given, or they would not be used")
         if options.ssl_keyfile and not options.ssl_certfile:
@@ -76,7 +76,7 @@ class Contexts:
         self._context = given if isinstance(given, SSLContext) else self._make(*self._files) if given else None
 
     def current(self) -> SSLContext | None:
-        """None: no TLS. While the files are half replaced, the last one that worked."""
+        """Return the current context, or None without TLS. While the files are invalid, return the last good one."""
         with suppress(ConfigError):
             if (files := self._read()) != self._files:
                 self._context, self._files = self._make(*files), files

@@ -1,7 +1,7 @@
-"""The commands as an asyncio client and a pipeline have them.
+"""The command methods as seen by the asyncio client and by pipelines.
 
-They are the same methods: what differs is what ``_call`` returns, and so the types. Those are in ``twins.pyi``, which
-:mod:`raftkv.client.make_twins` derives from the methods; a test fails when it is not up to date.
+At runtime these are the same methods; only the result of ``_call``, and hence the return types, differ. The types are
+in ``twins.pyi``, which :mod:`raftkv.client.make_twins` generates. A test fails if that file is out of date.
 """
 
 from raftkv.client.commands import Commands

@@ -1,4 +1,4 @@
-"""Python values to the words of a command, and replies to the values that a caller expects."""
+"""Converts Python values to command arguments, and replies to the values that client methods return."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from typing import Any, TypeAlias
 from raftkv.errors import CommandError, RaftKVError
 
 Word: TypeAlias = "bytes | str | int | float | bytearray | memoryview"
-"""What may stand in a command. Text is sent as UTF-8, numbers as Python prints them."""
+"""A command argument. Text is sent as UTF-8, and numbers as Python prints them."""
 Words: TypeAlias = "Word | Iterable[Word]"
-"""One, or several in a list, tuple or set, as redis-py takes them."""
+"""One argument, or several in a list, tuple or set, as redis-py accepts them."""
 Span: TypeAlias = "int | timedelta"
-"""A time from now."""
+"""A relative time."""
 Moment: TypeAlias = "int | datetime"
-"""A time since the epoch, or a date."""
+"""An absolute time: a number since the epoch, or a datetime."""
 Shape: TypeAlias = Callable[[Any], Any]
-"""Turns a reply into what the method promises."""
+"""A function that converts a reply to a method's return value."""
 
 
 def to_bytes(word: Word) -> bytes:
-    """One word as it is sent. Raises CommandError for a type that has no obvious form (None, bool, containers)."""
+    """Encode one argument. Raises CommandError for a type with no obvious encoding (None, bool, containers)."""
     if isinstance(word, bytes):
         return word
     if isinstance(word, str):
@@ -34,7 +34,7 @@ def to_bytes(word: Word) -> bytes:
 
 
 def each(words: Iterable[Words]) -> list[Word]:
-    """The words one by one."""
+    """Flatten arguments that may be given singly or in collections."""
     found: list[Word] = []
     for one in words:
         if isinstance(one, bytes | str | int | float | bytearray | memoryview):
@@ -45,7 +45,7 @@ def each(words: Iterable[Words]) -> list[Word]:
 
 
 def counted(keys: Sequence[Words]) -> list[Word]:
-    """The keys, with their number before them; redis-py's callers give both: ``2, ["a", "b"]``."""
+    """Return the keys prefixed by their count. Also accepts redis-py's form, which has the count: ``2, ["a", "b"]``."""
     if len(keys) == 2 and isinstance(keys[0], int) and isinstance(keys[1], list | tuple) and len(keys[1]) == keys[0]:
         keys = keys[1]
     names = each(keys)
@@ -53,32 +53,32 @@ def counted(keys: Sequence[Words]) -> list[Word]:
 
 
 def in_seconds(span: Span) -> int:
-    """As EX wants it."""
+    """Convert a duration to seconds, for EX."""
     return int(span.total_seconds()) if isinstance(span, timedelta) else span
 
 
 def in_millis(span: Span) -> int:
-    """As PX wants it."""
+    """Convert a duration to milliseconds, for PX."""
     return int(span / timedelta(milliseconds=1)) if isinstance(span, timedelta) else span
 
 
 def at_second(moment: Moment) -> int:
-    """As EXAT wants it."""
+    """Convert a time to seconds since the epoch, for EXAT."""
     return int(moment.timestamp()) if isinstance(moment, datetime) else moment
 
 
 def at_millisecond(moment: Moment) -> int:
-    """As PXAT wants it."""
+    """Convert a time to milliseconds since the epoch, for PXAT."""
     return int(moment.timestamp() * 1000) if isinstance(moment, datetime) else moment
 
 
 def of_items(items: Mapping[Any, Word]) -> list[Word]:
-    """Each name with its value behind it."""
+    """Flatten a mapping into alternating keys and values."""
     return [word for item in items.items() for word in item]
 
 
 def to_words(words: Iterable[Word]) -> list[bytes]:
-    """A whole command. Raises CommandError when it is empty, and as :func:`to_bytes`."""
+    """Encode a whole command. Raises CommandError if it is empty or an argument cannot be encoded."""
     argv = [to_bytes(word) for word in words]
     if not argv:
         raise CommandError("a command needs a name")
@@ -86,7 +86,7 @@ def to_words(words: Iterable[Word]) -> list[bytes]:
 
 
 def decoded(reply: Any) -> Any:
-    """The reply with all bytes as text (UTF-8). Raises UnicodeDecodeError for other bytes."""
+    """Decode all bytes in a reply as UTF-8, recursively. Raises UnicodeDecodeError for invalid UTF-8."""
     if isinstance(reply, bytes):
         return reply.decode()
     if isinstance(reply, list):
@@ -97,7 +97,7 @@ def decoded(reply: Any) -> Any:
 
 
 def shaped(reply: Any, shape: Shape | None, *, decode: bool) -> Any:
-    """What a caller gets for ``reply``; errors stay what they are."""
+    """Optionally decode ``reply``, then convert it with ``shape``. Errors are returned unchanged."""
     if isinstance(reply, RaftKVError):
         return reply
     if decode:
@@ -105,65 +105,65 @@ def shaped(reply: Any, shape: Shape | None, *, decode: bool) -> Any:
     return shape(reply) if shape is not None else reply
 
 
-# -------------------------------------------------------------------- shapes
+# -------------------------------------------------------------------- reply converters
 def done(reply: Any) -> bool:
-    """OK or not: SET with NX or XX answers null where it did nothing."""
+    """Return whether a command succeeded. SET with NX or XX replies null when it did nothing."""
     return reply is not None
 
 
 def bools(reply: list[Any]) -> list[bool]:
-    """Integers as truth values."""
+    """Convert a list of integers to booleans."""
     return [bool(item) for item in reply]
 
 
 def text(reply: Any) -> str:
-    """Always text, whatever ``decode_responses`` says: names and reports."""
+    """Convert a reply to ``str`` regardless of ``decode_responses``, for names and reports."""
     return reply.decode("utf-8", "replace") if isinstance(reply, bytes) else str(reply)
 
 
 def members(reply: list[Any]) -> set[Any]:
-    """A set."""
+    """Convert a list reply to a set."""
     return set(reply)
 
 
 def pairs(reply: list[Any]) -> list[tuple[Any, Any]]:
-    """Two-element lists as tuples."""
+    """Convert a list of two-element lists to a list of tuples."""
     return [(first, second) for first, second in reply]
 
 
 def pair(reply: Any) -> tuple[Any, Any] | None:
-    """One two-element list as tuple; null and the empty list as None."""
+    """Convert a two-element list to a tuple, and null or an empty list to None."""
     return (reply[0], reply[1]) if reply else None
 
 
 def popped_scores(reply: Any) -> tuple[Any, list[tuple[Any, float]]] | None:
-    """ZMPOP: the key, and members with scores."""
+    """Convert a ZMPOP reply to the key and its (member, score) pairs."""
     return None if reply is None else (reply[0], pairs(reply[1]))
 
 
 def number(reply: Any) -> float | None:
-    """A double, also where it comes as text."""
+    """Convert a double or a numeric string to a float, and null to None."""
     return None if reply is None else float(reply)
 
 
 def places(reply: list[Any]) -> list[tuple[float, float] | None]:
-    """GEOPOS: longitude and latitude, None for a member that is not there."""
+    """Convert a GEOPOS reply to (longitude, latitude) pairs, with None for missing members."""
     return [None if one is None else (float(one[0]), float(one[1])) for one in reply]
 
 
 def cursor(reply: list[Any]) -> tuple[int, list[Any]]:
-    """SCAN and SSCAN: next cursor and items."""
+    """Convert a SCAN or SSCAN reply to the next cursor and the items."""
     return int(reply[0]), reply[1]
 
 
 def cursor_of_fields(reply: list[Any]) -> tuple[int, dict[Any, Any]]:
-    """HSCAN: next cursor and fields."""
+    """Convert an HSCAN reply to the next cursor and a dict of fields."""
     flat = reply[1]
     return int(reply[0]), dict(zip(flat[::2], flat[1::2], strict=True))
 
 
 def cursor_of_scores(reply: list[Any]) -> tuple[int, list[tuple[Any, float]]]:
-    """ZSCAN: next cursor and members with scores."""
+    """Convert a ZSCAN reply to the next cursor and (member, score) pairs."""
     flat = reply[1]
     return int(reply[0]), [(member, float(score)) for member, score in zip(flat[::2], flat[1::2], strict=True)]
 
@@ -177,13 +177,13 @@ def _readable(value: Any) -> Any:
 
 
 def report(reply: Any) -> dict[str, Any]:
-    """A map of names to values, in text."""
+    """Convert a map or a flat field/value list to a dict, with all bytes decoded."""
     if isinstance(reply, list):
         reply = dict(zip(reply[::2], reply[1::2], strict=True))
     return {text(key): _readable(value) for key, value in reply.items()}
 
 
 def info(reply: Any) -> dict[str, str]:
-    """INFO's ``name:value`` lines."""
+    """Parse INFO's ``name:value`` lines into a dict."""
     lines = (line.partition(":") for line in text(reply).splitlines() if line and not line.startswith("#"))
     return {name: value for name, _, value in lines}

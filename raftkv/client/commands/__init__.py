@@ -1,4 +1,4 @@
-"""One method a command: its words and the shape of its reply. All clients and pipelines share them."""
+"""The command methods shared by all clients and pipelines. Each builds a command's arguments and converts its reply."""
 
 from raftkv.client.commands.bitmaps import BitmapCommands
 from raftkv.client.commands.caller import Caller, T
@@ -34,7 +34,7 @@ class Commands(
     ServerCommands[T],
     UserCommands[T],
 ):
-    """Every command with a method of its own."""
+    """All command methods combined."""
 
 
 accept(Commands)

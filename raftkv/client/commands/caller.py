@@ -1,4 +1,4 @@
-"""What the groups of commands stand on."""
+"""The base class and argument helpers of the command groups."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from typing import Any, Generic, TypeVar
 from raftkv.client.words import Shape, Word
 
 T = TypeVar("T", bytes, str)
-"""``bytes``, or ``str`` with ``decode_responses``."""
+"""The type of returned strings: ``bytes``, or ``str`` with ``decode_responses``."""
 
 
 class Caller(Generic[T]):
-    """Sends a command and shapes its reply: at once, as an awaitable, or later with a pipeline."""
+    """Base class of the command groups. Subclasses implement ``_call`` as blocking, awaitable or queued."""
 
     def _call(self, *words: Word, shape: Shape | None = None) -> Any:
         raise NotImplementedError
 
 
 def option(name: str, *values: Word | None) -> list[Word]:
-    """``name`` and its values, or nothing when a value is None."""
+    """Return ``name`` followed by its values, or an empty list if any value is None."""
     given = [value for value in values if value is not None]
     return [name, *given] if len(given) == len(values) else []
 
 
 def flags(**given: bool) -> list[Word]:
-    """The names of those that are True, in capitals."""
+    """Return the upper-cased names of the arguments that are true."""
     return [name.upper() for name, on in given.items() if on]

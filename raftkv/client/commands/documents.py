@@ -1,6 +1,6 @@
 # mypy: disable-error-code="no-any-return"
 # Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
-"""JSON documents: redis-py's ``json()``, and the plainer calls of DiskDB and Volt."""
+"""JSON document commands: redis-py's ``json()`` interface, and the simpler methods of DiskDB and Volt."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ def _with_text_names(value: Any) -> Any:
 
 
 class Json:
-    """The JSON commands, with Python's values in place of JSON text and with redis-py's arguments.
+    """The JSON commands, with redis-py's signatures and with Python values in place of JSON text.
 
-    A path with ``$`` gives a list of all that it finds, any other one value. Each method returns what its client's do:
-    the result, an awaitable of it, or the pipeline.
+    A path that starts with ``$`` returns a list of all matches; a legacy path returns one value. Like the client's own
+    methods, each method returns the result, an awaitable or the pipeline.
     """
 
     def __init__(self, client: Any, encoder: json.JSONEncoder | None, decoder: json.JSONDecoder | None) -> None:
@@ -49,19 +49,19 @@ class Json:
         return self._decoder.decode(decoded(reply)) if isinstance(reply, bytes | str) else reply
 
     def pipeline(self, transaction: bool = True) -> JsonPipeline:
-        """These commands, sent together by ``execute()``."""
+        """Return a pipeline of JSON commands, which ``execute()`` sends together."""
         return JsonPipeline(self._client.pipeline(transaction=transaction), self._encoder, self._decoder)
 
     # ------------------------------------------------------------ values of any type
     def set(
         self, name: Word, path: str, obj: Any, nx: bool = False, xx: bool = False, decode_keys: bool = False
     ) -> Any:
-        """Store a value; True, or None if nothing was set."""
+        """Set the value at ``path``. Return True, or None if nothing was set."""
         text = self._text(_with_text_names(obj) if decode_keys else obj)
         return self._call("SET", name, str(path), text, *flags(nx=nx, xx=xx), shape=lambda reply: reply and True)
 
     def mset(self, triplets: Iterable[tuple[Word, str, Any]]) -> Any:
-        """Set each (key, path, value): all or none."""
+        """Set each (key, path, value) atomically."""
         words = [word for name, path, obj in triplets for word in (name, str(path), self._text(obj))]
         return self._call("MSET", *words, shape=done)
 
@@ -71,33 +71,33 @@ class Json:
         return self._call("MERGE", name, str(path), text, shape=lambda reply: reply and True)
 
     def get(self, name: Word, *paths: str, no_escape: bool = False) -> Any:
-        """The document, or what a path finds, or a dict by path; None if there is no such key."""
+        """Return the document, the matches of one path, or a dict for several paths. None if the key is missing."""
         return self._call("GET", name, *flags(noescape=no_escape), *map(str, paths), shape=self._value)
 
     def mget(self, keys: Iterable[Word], path: str) -> Any:
-        """What a path finds in each document."""
+        """Return the matches of ``path`` in each document."""
         return self._call("MGET", *keys, str(path), shape=self._value)
 
     def delete(self, key: Word, path: str = ".") -> Any:
-        """Remove values; how many."""
+        """Delete the matching values, and return how many were deleted."""
         return self._call("DEL", key, str(path))
 
     forget = delete
 
     def clear(self, name: Word, path: str = ".") -> Any:
-        """Empty arrays and objects, and set numbers to 0; how many."""
+        """Empty the matching arrays and objects and set numbers to 0. Return how many values were cleared."""
         return self._call("CLEAR", name, str(path))
 
     def type(self, name: Word, path: str = ".") -> Any:
-        """object, array, string, integer, number, boolean or null."""
+        """Return the JSON type at ``path``: object, array, string, integer, number, boolean or null."""
         return self._call("TYPE", name, str(path), shape=itemgetter(0))
 
     def resp(self, name: Word, path: str = ".") -> Any:
-        """Values as nested lists."""
+        """Return the matching values as nested lists."""
         return self._call("RESP", name, str(path))
 
     def debug(self, subcommand: str, key: Word | None = None, path: str = ".") -> Any:
-        """``debug("MEMORY", key)``: about how many bytes it takes."""
+        """Run JSON.DEBUG. ``debug("MEMORY", key)`` returns the approximate size in bytes."""
         return self._call("DEBUG", subcommand, *(() if key is None else (key, str(path))))
 
     # ------------------------------------------------------------ numbers, booleans, strings, objects
@@ -106,69 +106,69 @@ class Json:
         return self._call(command, name, path, self._text(number), shape=shape)
 
     def numincrby(self, name: Word, path: str, number: float) -> Any:
-        """Add to numbers; what they are then."""
+        """Add ``number`` to the matching numbers, and return the new values."""
         return self._calculate("NUMINCRBY", name, str(path), number)
 
     def nummultby(self, name: Word, path: str, number: float) -> Any:
-        """Multiply numbers; what they are then."""
+        """Multiply the matching numbers by ``number``, and return the new values."""
         return self._calculate("NUMMULTBY", name, str(path), number)
 
     def toggle(self, name: Word, path: str = ".") -> Any:
-        """Negate booleans; what they are then."""
+        """Negate the matching booleans, and return the new values."""
         return self._call("TOGGLE", name, str(path), shape=self._value)
 
     def strappend(self, name: Word, value: str, path: str = ".") -> Any:
-        """Append to strings; their lengths."""
+        """Append to the matching strings, and return their new lengths."""
         return self._call("STRAPPEND", name, str(path), self._text(value))
 
     def strlen(self, name: Word, path: str | None = None) -> Any:
-        """The lengths of strings, in bytes."""
+        """Return the lengths of the matching strings, in bytes."""
         return self._call("STRLEN", name, str(path or "."))
 
     def objkeys(self, name: Word, path: str = ".") -> Any:
-        """The names in objects, as text."""
+        """Return the member names of the matching objects, as ``str``."""
         return self._call("OBJKEYS", name, str(path), shape=decoded)
 
     def objlen(self, name: Word, path: str = ".") -> Any:
-        """How many members objects have."""
+        """Return the number of members of the matching objects."""
         return self._call("OBJLEN", name, str(path))
 
     # ------------------------------------------------------------ arrays
     def arrappend(self, name: Word, path: str = ".", *values: Any) -> Any:
-        """Append to arrays; their lengths."""
+        """Append to the matching arrays, and return their new lengths."""
         return self._call("ARRAPPEND", name, str(path), *map(self._text, values))
 
     def arrinsert(self, name: Word, path: str, index: int, *values: Any) -> Any:
-        """Insert before a position; the lengths."""
+        """Insert before ``index`` in the matching arrays, and return their new lengths."""
         return self._call("ARRINSERT", name, str(path), index, *map(self._text, values))
 
     def arrindex(self, name: Word, path: str, scalar: Any, start: int | None = None, stop: int | None = None) -> Any:
-        """Where a value first stands, or -1."""
+        """Return the first index of ``scalar`` in the matching arrays, or -1."""
         return self._call("ARRINDEX", name, str(path), self._text(scalar), start or 0, stop or 0)
 
     def arrlen(self, name: Word, path: str = ".") -> Any:
-        """The lengths of arrays."""
+        """Return the lengths of the matching arrays."""
         return self._call("ARRLEN", name, str(path))
 
     def arrpop(self, name: Word, path: str = ".", index: int = -1) -> Any:
-        """Take an element out."""
+        """Remove and return the element at ``index`` of the matching arrays."""
         return self._call("ARRPOP", name, str(path), index, shape=self._value)
 
     def arrtrim(self, name: Word, path: str, start: int, stop: int) -> Any:
-        """Keep the elements from ``start`` to ``stop``, both included; the lengths."""
+        """Trim the matching arrays to ``start`` through ``stop``, inclusive, and return their new lengths."""
         return self._call("ARRTRIM", name, str(path), start, stop)
 
     # ------------------------------------------------------------ indexes and queries
     def index_add(self, collection: Word, path: str, *, prefix: Word | None = None) -> Any:
-        """Index a path in the documents at ``collection:...``, or at ``prefix...``; whether the index is new."""
+        """Index ``path`` in the documents at ``collection:...`` or ``prefix...``. Return whether the index is new."""
         return self._call("INDEX", "ADD", collection, path, *option("PREFIX", prefix), shape=bool)
 
     def index_del(self, collection: Word, path: str | None = None) -> Any:
-        """Remove one index of a collection, or all; how many."""
+        """Drop one index of a collection, or all its indexes, and return how many were dropped."""
         return self._call("INDEX", "DEL", collection, *(() if path is None else (path,)))
 
     def index_list(self, collection: Word | None = None) -> Any:
-        """A dict for each index."""
+        """Return a dict describing each index."""
         words = () if collection is None else (collection,)
         return self._call("INDEX", "LIST", *words, shape=lambda reply: list(map(report, reply)))
 
@@ -181,18 +181,18 @@ class Json:
         after: Word | None = None,
         path: str | None = None,
     ) -> Any:
-        """A dict, in the order of the keys, of the documents for which ``query`` holds, or of what ``path`` finds in them."""
+        """Return the documents that match ``query``, or their values at ``path``, as a dict sorted by key."""
         words = [*option("LIMIT", limit), *option("AFTER", after), *option("RETURN", path)]
         return self._call(
             "FIND", collection, query, *words, shape=lambda rows: {key: self._value(one) for key, one in rows}
         )
 
     def count(self, collection: Word, query: str) -> Any:
-        """For how many documents ``query`` holds."""
+        """Return the number of documents that match ``query``."""
         return self._call("FIND", collection, query, "COUNT")
 
     def explain(self, collection: Word, query: str, *, limit: int | None = None) -> Any:
-        """Run a query; which indexes it used, and how many documents it examined and found."""
+        """Run a query, and return the indexes it used and the number of documents it examined and found."""
         return self._call("FIND", collection, query, *option("LIMIT", limit), "EXPLAIN", shape=report)
 
 
@@ -204,27 +204,27 @@ class JsonPipeline(Json):
         return self
 
     def execute(self, *, raise_on_error: bool = True) -> Any:
-        """Send what is queued; one result a command."""
+        """Send the queued commands and return one result per command."""
         return self._client.execute(raise_on_error=raise_on_error)
 
 
 class HasJson:
-    """What is the same in every kind of client, because it sends nothing."""
+    """Provides ``json()``, which does no I/O and is therefore the same in all clients and pipelines."""
 
     def json(self, encoder: json.JSONEncoder | None = None, decoder: json.JSONDecoder | None = None) -> Json:
-        """The JSON commands: ``db.json().set("user:1", "$", {"name": "Ada"})``."""
+        """Return the JSON commands: ``db.json().set("user:1", "$", {"name": "Ada"})``."""
         return Json(self, encoder, decoder)
 
 
 class DocumentCommands(HasJson, Caller[T]):
-    """Whole values, without the lists around them that JSONPath answers."""
+    """Simplified JSON methods that return plain values instead of JSONPath's lists of matches."""
 
     def json_set(self, key: Word, path: str, value: Any) -> bool:
-        """Store a document (at ``$``) or a value in it; whether there was a place for it."""
+        """Set a whole document (at ``$``) or a value inside one. Return whether the path could be set."""
         return self._call("JSON.SET", key, path, self.json()._text(value), shape=done)
 
     def json_get(self, key: Word, path: str = "$") -> Any:
-        """The value at ``path``: None if there is none, a list if it finds several."""
+        """Return the value at ``path``: None if nothing matches, and a list if several values match."""
 
         def shape(reply: Any) -> Any:
             found = self.json()._value(reply)
@@ -235,7 +235,7 @@ class DocumentCommands(HasJson, Caller[T]):
         return self._call("JSON.GET", key, path, shape=shape)
 
     def json_del(self, key: Word, path: str = "$") -> int:
-        """Remove values, or the document; how many."""
+        """Delete the matching values or the whole document, and return how many were deleted."""
         return self._call("JSON.DEL", key, path)
 
     def set_json(self, key: Word, value: Any) -> bool:
@@ -243,5 +243,5 @@ class DocumentCommands(HasJson, Caller[T]):
         return self.json_set(key, "$", value)
 
     def get_json(self, key: Word) -> Any:
-        """A document; None if there is none."""
+        """Return a document, or None if the key is missing."""
         return self.json_get(key)

@@ -1,6 +1,6 @@
 # mypy: disable-error-code="no-any-return"
 # Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
-"""Places on the earth, kept in sorted sets."""
+"""Geospatial commands. Locations are stored in sorted sets."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from raftkv.client.words import Word, number, places
 
 
 class GeoCommands(Caller[T]):
-    """A place is longitude and latitude in degrees. Units are m, km, ft and mi."""
+    """Geospatial commands. A location is a longitude and a latitude in degrees; units are m, km, ft and mi."""
 
     def geoadd(self, key: Word, values: Sequence[Word], nx: bool = False, xx: bool = False, ch: bool = False) -> int:
-        """Put members at places: ``geoadd("k", (13.36, 38.12, "Palermo"))``, three values each; how many are new."""
+        """Add (longitude, latitude, member) triples and return how many are new: ``geoadd("k", (13.3, 38.1, "a"))``."""
         return self._call("GEOADD", key, *flags(nx=nx, xx=xx, ch=ch), *values)
 
     def geopos(self, key: Word, *members: Word) -> list[tuple[float, float] | None]:
-        """The place of each member."""
+        """Return the longitude and latitude of each member."""
         return self._call("GEOPOS", key, *members, shape=places)
 
     def geodist(self, key: Word, one: Word, other: Word, unit: str | None = None) -> float | None:
-        """How far two members are from each other, in metres or ``unit``."""
+        """Return the distance between two members, in metres or in ``unit``."""
         return self._call("GEODIST", key, one, other, *([] if unit is None else [unit]), shape=number)
 
     def geohash(self, key: Word, *members: Word) -> list[T | None]:
-        """The geohash of each member, as other programs know it."""
+        """Return the standard geohash string of each member."""
         return self._call("GEOHASH", key, *members)
 
     def geosearch(
@@ -36,7 +36,7 @@ class GeoCommands(Caller[T]):
         sort: str | None = None, count: int | None = None, any: bool = False,  # noqa: A002 -- redis-py's name
         withcoord: bool = False, withdist: bool = False, withhash: bool = False,
     ) -> list[Any]:  # fmt: skip
-        """The members around a member or a place, within ``radius`` or in a box; lists if more was asked for."""
+        """Return the members within a radius or a box around a member or location; as lists with a ``with...`` flag."""
         area = _area(member, longitude, latitude, unit, radius, width, height, sort, count, any=any)
         return self._call("GEOSEARCH", key, *area, *flags(withdist=withdist, withcoord=withcoord, withhash=withhash))
 
@@ -46,7 +46,7 @@ class GeoCommands(Caller[T]):
         height: float | None = None, sort: str | None = None, count: int | None = None,
         any: bool = False, storedist: bool = False,  # noqa: A002 -- redis-py's name
     ) -> int:  # fmt: skip
-        """Store what :meth:`geosearch` finds, with ``storedist`` by distance; how many that are."""
+        """Store the result of :meth:`geosearch`, scored by distance with ``storedist``, and return its size."""
         area = _area(member, longitude, latitude, unit, radius, width, height, sort, count, any=any)
         return self._call("GEOSEARCHSTORE", destination, key, *area, *flags(storedist=storedist))
 

@@ -1,6 +1,6 @@
 # mypy: disable-error-code="no-any-return"
 # Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
-"""Hashes."""
+"""Hash commands."""
 
 from __future__ import annotations
 
@@ -13,93 +13,93 @@ from raftkv.errors import CommandError
 
 
 class HashCommands(Caller[T]):
-    """Fields and their values under one key."""
+    """Commands on hashes, which map fields to values."""
 
     def hset(
         self, key: Word, items: Mapping[Any, Word] | Words | None = None, value: Word | None = None, *,
         mapping: Mapping[Any, Word] | None = None,
     ) -> int:  # fmt: skip
-        """Set fields; how many are new. As ``hset(key, {field: value})``, or ``hset(key, field, value)``."""
+        """Set fields and return how many are new: ``hset(key, {field: value})`` or ``hset(key, field, value)``."""
         return self._call("HSET", key, *_fields(items, value), *of_items(mapping or {}))
 
     def hmset(self, key: Word, items: Mapping[Any, Word]) -> bool:
-        """Set fields."""
+        """Set several fields."""
         return self._call("HMSET", key, *of_items(items), shape=done)
 
     def hsetnx(self, key: Word, field: Word, value: Word) -> bool:
-        """Set a field that does not exist."""
+        """Set a field only if it does not exist, and return whether it was set."""
         return self._call("HSETNX", key, field, value, shape=bool)
 
     def hget(self, key: Word, field: Word) -> T | None:
-        """The value of a field."""
+        """Return the value of a field."""
         return self._call("HGET", key, field)
 
     def hmget(self, key: Word, *fields: Words) -> list[T | None]:
-        """The values of fields, in order."""
+        """Return the values of several fields, in order."""
         return self._call("HMGET", key, *each(fields))
 
     def hgetall(self, key: Word) -> dict[T, T]:
-        """All fields with their values."""
+        """Return all fields and their values."""
         return self._call("HGETALL", key)
 
     def hdel(self, key: Word, *fields: Word) -> int:
-        """Remove fields; how many there were."""
+        """Delete fields, and return how many existed."""
         return self._call("HDEL", key, *fields)
 
     def hexists(self, key: Word, field: Word) -> bool:
-        """Whether the field exists."""
+        """Return whether a field exists."""
         return self._call("HEXISTS", key, field, shape=bool)
 
     def hlen(self, key: Word) -> int:
-        """Number of fields."""
+        """Return the number of fields."""
         return self._call("HLEN", key)
 
     def hstrlen(self, key: Word, field: Word) -> int:
-        """Length of a field's value in bytes."""
+        """Return the length of a field's value in bytes."""
         return self._call("HSTRLEN", key, field)
 
     def hkeys(self, key: Word) -> list[T]:
-        """All fields."""
+        """Return all field names."""
         return self._call("HKEYS", key)
 
     def hvals(self, key: Word) -> list[T]:
-        """All values."""
+        """Return all values."""
         return self._call("HVALS", key)
 
     def hincrby(self, key: Word, field: Word, amount: int = 1) -> int:
-        """Add to a field; its new value."""
+        """Add an integer to a field, and return the new value."""
         return self._call("HINCRBY", key, field, amount)
 
     def hincrbyfloat(self, key: Word, field: Word, amount: float = 1.0) -> float:
-        """Add to a field; its new value."""
+        """Add a float to a field, and return the new value."""
         return self._call("HINCRBYFLOAT", key, field, amount, shape=float)
 
     def hrandfield(self, key: Word) -> T | None:
-        """Any field."""
+        """Return a random field."""
         return self._call("HRANDFIELD", key)
 
     def hrandfield_many(self, key: Word, count: int) -> list[T]:
-        """Up to ``count`` fields; with a negative count exactly as many, repeated at will."""
+        """Return up to ``count`` random fields. A negative count returns exactly that many and allows repeats."""
         return self._call("HRANDFIELD", key, count)
 
     def hrandfield_with_values(self, key: Word, count: int) -> list[tuple[T, T]]:
-        """As :meth:`hrandfield_many`, with values."""
+        """Like :meth:`hrandfield_many`, but return (field, value) pairs."""
         return self._call("HRANDFIELD", key, count, "WITHVALUES", shape=pairs)
 
     def hscan(
         self, key: Word, cursor_: int = 0, *, match: Word | None = None, count: int | None = None
     ) -> tuple[int, dict[T, T]]:
-        """Next cursor (0 at the end) and some fields with values."""
+        """Return the next cursor (0 at the end) and a batch of fields with their values."""
         words = [*option("MATCH", match), *option("COUNT", count)]
         return self._call("HSCAN", key, cursor_, *words, shape=cursor_of_fields)
 
 
 def _fields(items: Mapping[Any, Word] | Words | None, value: Word | None) -> list[Word]:
     if value is not None:
-        return [cast("Word", items), value]  # what is no word is refused when it is sent
+        return [cast("Word", items), value]  # an invalid type is rejected when the command is encoded
     if items is None or isinstance(items, Mapping):
         return of_items(items or {})
-    if isinstance(items, list | tuple):  # one after the other, as redis-py takes them
+    if isinstance(items, list | tuple):  # alternating fields and values, as in redis-py
         return each(items)
     msg = f"the field {items!r} has no value"
     raise CommandError(msg)

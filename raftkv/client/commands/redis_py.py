@@ -1,8 +1,8 @@
-"""Calls as they are written for redis-py, where its methods have other names for their arguments, or take more.
+"""Accepts redis-py's call signatures where they differ from this client's in argument names or number.
 
-A method is called as it stands first. Only when its arguments do not fit at all, the call is tried in redis-py's form: by
-other names (:data:`RENAMED`), or by a method of :class:`Forms`. Compared with redis-py itself by
-``tests/unit/test_redis_py_calls.py``.
+A method is first called with its own signature. Only if the arguments fail to bind is the call retried in redis-py's
+form, with renamed arguments (:data:`RENAMED`) or through a method of :class:`RedisPySignatures`.
+``tests/unit/test_redis_py_calls.py`` compares the results with redis-py itself.
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ RENAMED: Final = {
     for renames, methods in _BY_RENAMES.items()
     for method in methods.split()
 }
-"""Method to redis-py's names for arguments, and ours."""
+"""For each method, a mapping from redis-py's argument names to this client's."""
 
 
 class Forms(Caller[Any]):
-    """Methods with redis-py's arguments, in its order; the documentation is redis-py's."""
+    """Methods with redis-py's signatures. See redis-py for their documentation."""
 
     def set(
         self, name: Word, value: Word, ex: Any = None, px: Any = None, nx: bool = False, xx: bool = False,
@@ -188,7 +188,7 @@ def _renamed(method: Callable[..., Any], names: Mapping[str, str]) -> Callable[.
 
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
         given = {names.get(name, name): value for name, value in kwargs.items()}
-        if takes_any and "keys" in given:  # by name there, the rest of the places here
+        if takes_any and "keys" in given:  # a keyword argument in redis-py, but *args here
             last = given.pop("keys")
             args = (*args, *(given.pop(place) for place in places[len(args) :] if place in given), last)
         return method(self, *args, **given)
@@ -197,7 +197,10 @@ def _renamed(method: Callable[..., Any], names: Mapping[str, str]) -> Callable[.
 
 
 def _either(ours: Callable[..., Any], theirs: Callable[..., Any], depth: int = 1) -> Callable[..., Any]:
-    """``depth``: how many calls there are until ``theirs`` gets the arguments."""
+    """Return a method that calls ``ours``, and falls back to ``fallback`` if the arguments fail to bind.
+
+    ``depth`` is the number of stack frames down to the call in which ``fallback`` binds the arguments.
+    """
 
     @wraps(ours)
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -216,7 +219,7 @@ def _either(ours: Callable[..., Any], theirs: Callable[..., Any], depth: int = 1
 
 
 def _fails_to_bind(error: TypeError, depth: int) -> bool:
-    """Whether the arguments did not fit: then no frame is below the ``depth`` ones that made the call."""
+    """Return whether ``error`` came from binding arguments: its traceback then has at most ``depth`` frames."""
     trace = error.__traceback__
     while trace is not None:
         depth, trace = depth - 1, trace.tb_next
@@ -224,7 +227,7 @@ def _fails_to_bind(error: TypeError, depth: int) -> bool:
 
 
 def accept(commands: type[Any]) -> None:
-    """Let the methods of ``commands`` be called in either form."""
+    """Wrap the methods of ``commands`` so that they also accept redis-py's signatures."""
     for name, names in RENAMED.items():
         method = getattr(commands, name)
         setattr(commands, name, _either(method, _renamed(method, names), depth=2))

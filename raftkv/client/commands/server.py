@@ -1,6 +1,6 @@
 # mypy: disable-error-code="no-any-return"
 # Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
-"""The cluster and its nodes. What a node says of itself is asked of the leader."""
+"""Server and cluster commands. Commands that report on a single node are sent to the leader."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from raftkv.client.words import Word, done, info, report
 
 
 class ServerCommands(Caller[T]):
-    """State, figures, whole databases."""
+    """Commands for status, statistics, membership and whole databases."""
 
     def ping(self) -> bool:
-        """True when a node answers."""
+        """Return True if a node replies."""
         return self._call("PING", shape=done)
 
     def echo(self, message: Word) -> T:
-        """``message``."""
+        """Return ``message``, echoed by the server."""
         return self._call("ECHO", message)
 
     def publish(self, channel: Word, message: Word) -> int:
-        """Send a message, at most once; to how many subscribers."""
+        """Publish a message, at most once, and return the number of subscribers that received it."""
         return self._call("PUBLISH", channel, message)
 
     def time(self) -> tuple[int, int]:
-        """The server's time: seconds since the epoch, and microseconds."""
+        """Return the server's time as seconds since the epoch and microseconds."""
         return self._call("TIME", shape=_time)
 
     def dbsize(self) -> int:
-        """Number of keys in the selected database."""
+        """Return the number of keys in the selected database."""
         return self._call("DBSIZE")
 
     def flushdb(self) -> bool:
@@ -42,55 +42,55 @@ class ServerCommands(Caller[T]):
         return self._call("FLUSHALL", shape=done)
 
     def swapdb(self, first: int, second: int) -> bool:
-        """Exchange two databases."""
+        """Swap two databases."""
         return self._call("SWAPDB", first, second, shape=done)
 
     def info(self, *sections: str) -> dict[str, str]:
-        """INFO's fields, as text."""
+        """Return the fields of the given INFO sections, as strings."""
         return self._call("INFO", *sections, shape=info)
 
     def stats(self) -> dict[str, str]:
-        """All that INFO tells."""
+        """Return the fields of INFO's default sections, as strings."""
         return self._call("INFO", shape=info)
 
     def cluster_status(self) -> dict[str, Any]:
-        """RAFT.STATUS: role, leader, term, indices of the node that answers."""
+        """Return the role, leader, term and log indices of the serving node (RAFT.STATUS)."""
         return self._call("RAFT.STATUS", shape=report)
 
     def cluster_nodes(self) -> list[dict[str, Any]]:
-        """RAFT.NODES: every member as that node sees it."""
+        """Return every member as the serving node sees it (RAFT.NODES)."""
         return self._call("RAFT.NODES", shape=_reports)
 
     def cluster_members(self) -> dict[str, Any]:
-        """RAFT.MEMBERS: who belongs to the cluster by the log, how far each is, and whether a change is under way."""
+        """Return the members, their replication progress and any pending membership change (RAFT.MEMBERS)."""
         return self._call("RAFT.MEMBERS", shape=_membership)
 
     def add_member(self, node: str, address: str, *, learner: bool = False, replaces: str | None = None) -> bool:
-        """Let a node join that listens for its peers at ``address`` (RAFT.ADD); it votes once it has caught up.
+        """Add a node with the peer address ``address`` (RAFT.ADD). The node becomes a voter once it has caught up.
 
-        ``learner``: only after :meth:`promote_member`. ``replaces``: in the place of that member.
+        With ``learner``, it stays a learner until :meth:`promote_member`. With ``replaces``, it replaces that member.
         """
         words = [*(["LEARNER"] if learner else []), *option("REPLACES", replaces)]
         return self._call("RAFT.ADD", node, address, *words, shape=done)
 
     def remove_member(self, node: str) -> bool:
-        """Let a member leave for good (RAFT.REMOVE)."""
+        """Remove a member permanently (RAFT.REMOVE)."""
         return self._call("RAFT.REMOVE", node, shape=done)
 
     def promote_member(self, node: str) -> bool:
-        """Make a learner that has caught up a voter (RAFT.PROMOTE)."""
+        """Promote a caught-up learner to voter (RAFT.PROMOTE)."""
         return self._call("RAFT.PROMOTE", node, shape=done)
 
     def transfer_leadership(self, node: str | None = None) -> bool:
-        """Let another member lead (RAFT.TRANSFER)."""
+        """Transfer leadership to another member (RAFT.TRANSFER)."""
         return self._call("RAFT.TRANSFER", *([node] if node is not None else []), shape=done)
 
     def snapshot(self) -> int:
-        """Let the node write a snapshot (RAFT.SNAPSHOT); the log index it covers."""
+        """Make the node write a snapshot, and return the last log index it covers (RAFT.SNAPSHOT)."""
         return self._call("RAFT.SNAPSHOT")
 
     def config_get(self, *patterns: str) -> dict[str, Any]:
-        """Settings that match."""
+        """Return the settings that match ``patterns``."""
         return self._call("CONFIG", "GET", *patterns, shape=report)
 
     def config_set(self, name: str, value: Word) -> bool:
@@ -98,11 +98,11 @@ class ServerCommands(Caller[T]):
         return self._call("CONFIG", "SET", name, value, shape=done)
 
     def slowlog_get(self, count: int | None = None) -> list[Any]:
-        """The slowest commands of late."""
+        """Return the most recent slow log entries."""
         return self._call("SLOWLOG", *option("GET", -1 if count is None else count))
 
     def keyslot(self, key: Word) -> int:
-        """The hash slot of a key (CLUSTER KEYSLOT)."""
+        """Return the hash slot of a key (CLUSTER KEYSLOT)."""
         return self._call("CLUSTER", "KEYSLOT", key)
 
 

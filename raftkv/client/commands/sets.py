@@ -1,6 +1,6 @@
 # mypy: disable-error-code="no-any-return"
 # Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
-"""Sets."""
+"""Set commands."""
 
 from __future__ import annotations
 
@@ -11,30 +11,30 @@ from raftkv.client.words import Word, Words, bools, counted, cursor, each, membe
 
 
 class SetCommands(Caller[T]):
-    """Members, each once, in no order."""
+    """Commands on sets, which are unordered collections of unique members."""
 
     def sadd(self, key: Word, *values: Word) -> int:
-        """Add members; how many are new."""
+        """Add members, and return how many are new."""
         return self._call("SADD", key, *values)
 
     def srem(self, key: Word, *values: Word) -> int:
-        """Remove members; how many there were."""
+        """Remove members, and return how many existed."""
         return self._call("SREM", key, *values)
 
     def sismember(self, key: Word, value: Word) -> bool:
-        """Whether ``value`` is a member."""
+        """Return whether ``value`` is a member."""
         return self._call("SISMEMBER", key, value, shape=bool)
 
     def smismember(self, key: Word, *values: Words) -> list[bool]:
-        """For each value whether it is a member."""
+        """Return, for each value, whether it is a member."""
         return self._call("SMISMEMBER", key, *each(values), shape=bools)
 
     def smembers(self, key: Word) -> set[T]:
-        """All members."""
+        """Return all members."""
         return self._call("SMEMBERS", key, shape=members)
 
     def scard(self, key: Word) -> int:
-        """Number of members."""
+        """Return the number of members."""
         return self._call("SCARD", key)
 
     @overload
@@ -42,7 +42,7 @@ class SetCommands(Caller[T]):
     @overload
     def spop(self, key: Word, count: int) -> set[T]: ...
     def spop(self, key: Word, count: int | None = None) -> T | set[T] | None:
-        """Remove and return any member, or with ``count`` as :meth:`spop_many`."""
+        """Remove and return a random member. With ``count``, behave like :meth:`spop_many`."""
         return self._call("SPOP", key) if count is None else self.spop_many(key, count)
 
     def spop_many(self, key: Word, count: int) -> set[T]:
@@ -54,48 +54,48 @@ class SetCommands(Caller[T]):
     @overload
     def srandmember(self, key: Word, number: int) -> list[T]: ...
     def srandmember(self, key: Word, number: int | None = None) -> T | list[T] | None:
-        """Any member, or with ``number`` as :meth:`srandmember_many`."""
+        """Return a random member. With ``number``, behave like :meth:`srandmember_many`."""
         return self._call("SRANDMEMBER", key) if number is None else self.srandmember_many(key, number)
 
     def srandmember_many(self, key: Word, count: int) -> list[T]:
-        """Up to ``count`` members; with a negative count exactly as many, repeated at will."""
+        """Return up to ``count`` random members. A negative count returns exactly that many and allows repeats."""
         return self._call("SRANDMEMBER", key, count)
 
     def smove(self, source: Word, destination: Word, value: Word) -> bool:
-        """Move a member; False if it was none."""
+        """Move a member to another set. Return False if it was not in ``source``."""
         return self._call("SMOVE", source, destination, value, shape=bool)
 
     def sinter(self, *keys: Words) -> set[T]:
-        """Members of all the sets."""
+        """Return the intersection of the sets."""
         return self._call("SINTER", *each(keys), shape=members)
 
     def sunion(self, *keys: Words) -> set[T]:
-        """Members of any of the sets."""
+        """Return the union of the sets."""
         return self._call("SUNION", *each(keys), shape=members)
 
     def sdiff(self, *keys: Words) -> set[T]:
-        """Members of the first set that are in none of the others."""
+        """Return the members of the first set that are in none of the other sets."""
         return self._call("SDIFF", *each(keys), shape=members)
 
     def sinterstore(self, destination: Word, *keys: Words) -> int:
-        """Store :meth:`sinter`; its size."""
+        """Store the result of :meth:`sinter`, and return its size."""
         return self._call("SINTERSTORE", destination, *each(keys))
 
     def sunionstore(self, destination: Word, *keys: Words) -> int:
-        """Store :meth:`sunion`; its size."""
+        """Store the result of :meth:`sunion`, and return its size."""
         return self._call("SUNIONSTORE", destination, *each(keys))
 
     def sdiffstore(self, destination: Word, *keys: Words) -> int:
-        """Store :meth:`sdiff`; its size."""
+        """Store the result of :meth:`sdiff`, and return its size."""
         return self._call("SDIFFSTORE", destination, *each(keys))
 
     def sintercard(self, *keys: Words, limit: int | None = None) -> int:
-        """Size of :meth:`sinter`, counted up to ``limit``."""
+        """Return the size of the intersection, counting no further than ``limit``."""
         return self._call("SINTERCARD", *counted(keys), *option("LIMIT", limit))
 
     def sscan(
         self, key: Word, cursor_: int = 0, *, match: Word | None = None, count: int | None = None
     ) -> tuple[int, list[T]]:
-        """Next cursor (0 at the end) and some members."""
+        """Return the next cursor (0 at the end) and a batch of members."""
         words: list[Any] = [*option("MATCH", match), *option("COUNT", count)]
         return self._call("SSCAN", key, cursor_, *words, shape=cursor)

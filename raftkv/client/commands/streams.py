@@ -1,7 +1,7 @@
 # mypy: disable-error-code="no-any-return"
 # Reason: the protocol decides the type of a reply; tests/integration/test_client_streams.py pins each method to what it declares.
 # ruff: noqa: A002 -- redis-py's names for arguments
-"""Streams and their consumer groups. The arguments have redis-py's names and order."""
+"""Stream and consumer group commands, with redis-py's argument names and order."""
 
 from __future__ import annotations
 
@@ -13,70 +13,73 @@ from raftkv.client.words import Word, done, of_items
 
 
 class StreamCommands(Caller[T]):
-    """An entry is ``(id, fields)``. One that was deleted while it was pending has no fields."""
+    """Commands on streams. An entry is ``(id, fields)``; an entry deleted while pending has no fields."""
 
     def xadd(
         self, name: Word, fields: Mapping[Any, Word], id: Word = "*", maxlen: int | None = None,
         approximate: bool = True, nomkstream: bool = False, minid: Word | None = None, limit: int | None = None,
     ) -> T | None:  # fmt: skip
-        """Append an entry, and trim as :meth:`xtrim` does; its id, or None when ``nomkstream`` forbade it."""
+        """Append an entry and trim like :meth:`xtrim`. Return its id, or None if ``nomkstream`` prevented the add."""
         trimming = _trimming(maxlen, minid, limit, approximate=approximate)
         return self._call("XADD", name, *flags(nomkstream=nomkstream), *trimming, id, *of_items(fields))
 
     def xlen(self, name: Word) -> int:
-        """Number of entries."""
+        """Return the number of entries."""
         return self._call("XLEN", name)
 
     def xrange(
         self, name: Word, min: Word = "-", max: Word = "+", count: int | None = None
     ) -> list[tuple[T, dict[T, T]]]:
-        """Entries between two ids, both included, oldest first."""
+        """Return the entries between two ids, inclusive, oldest first."""
         return self._call("XRANGE", name, min, max, *option("COUNT", count), shape=_entries)
 
     def xrevrange(
         self, name: Word, max: Word = "+", min: Word = "-", count: int | None = None
     ) -> list[tuple[T, dict[T, T]]]:
-        """As :meth:`xrange`, newest first."""
+        """Like :meth:`xrange`, but newest first."""
         return self._call("XREVRANGE", name, max, min, *option("COUNT", count), shape=_entries)
 
     def xdel(self, name: Word, *ids: Word) -> int:
-        """Delete entries; how many there were."""
+        """Delete entries, and return how many existed."""
         return self._call("XDEL", name, *ids)
 
     def xtrim(
         self, name: Word, maxlen: int | None = None, approximate: bool = True, minid: Word | None = None,
         limit: int | None = None,
     ) -> int:  # fmt: skip
-        """Delete the oldest entries, down to a length or an id (``approximate``: some more may stay); how many."""
+        """Trim the stream to ``maxlen`` or ``minid``, and return the number of entries deleted.
+
+        With ``approximate``, a few more entries may remain.
+        """
         return self._call("XTRIM", name, *_trimming(maxlen, minid, limit, approximate=approximate))
 
     def xread(
         self, streams: Mapping[Any, Word], count: int | None = None, block: int | None = None
     ) -> list[tuple[T, list[tuple[T, dict[T, T]]]]]:
-        """Each stream that has entries after its given id, with them. Waits ``block`` milliseconds for one."""
+        """Return each stream's entries after its given id, waiting up to ``block`` milliseconds if there are none."""
         return self._call("XREAD", *_reading(streams, count, block), shape=_by_stream)
 
     def xgroup_create(
         self, name: Word, groupname: Word, id: Word = "$", mkstream: bool = False, entries_read: int | None = None
     ) -> bool:
-        """Make a consumer group that gets the entries after ``id``."""
+        """Create a consumer group that receives the entries after ``id``."""
         options = [*flags(mkstream=mkstream), *option("ENTRIESREAD", entries_read)]
         return self._call("XGROUP", "CREATE", name, groupname, id, *options, shape=done)
 
     def xgroup_destroy(self, name: Word, groupname: Word) -> bool:
-        """Delete a consumer group; whether there was one."""
+        """Delete a consumer group, and return whether it existed."""
         return self._call("XGROUP", "DESTROY", name, groupname, shape=bool)
 
     def xreadgroup(
         self, groupname: Word, consumername: Word, streams: Mapping[Any, Word], count: int | None = None,
         block: int | None = None, noack: bool = False,
     ) -> list[tuple[T, list[tuple[T, dict[T, T]]]]]:  # fmt: skip
-        """As :meth:`xread`: after ``">"`` what nobody of the group got, after an id what this consumer has pending."""
+        """Read as a group consumer: undelivered entries for ``">"``, or this consumer's pending entries after an id."""
         words = [groupname, consumername, *flags(noack=noack), *_reading(streams, count, block)]
         return self._call("XREADGROUP", "GROUP", *words, shape=_by_stream)
 
     def xack(self, name: Word, groupname: Word, *ids: Word) -> int:
-        """These entries are dealt with; how many were pending."""
+        """Acknowledge entries, and return how many were pending."""
         return self._call("XACK", name, groupname, *ids)
 
 

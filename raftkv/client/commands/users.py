@@ -1,6 +1,6 @@
 # mypy: disable-error-code="no-any-return"
 # Reason: the protocol decides the type of a reply; tests/integration/test_users.py pins each method to what it declares.
-"""The users of the cluster. A change raises PartialError when it is made, and a member has not confirmed it."""
+"""ACL user commands. A change raises PartialError if it took effect but some member has not confirmed it."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from raftkv.client.words import Word, done
 
 
 class UserCommands(Caller[T]):
-    """ACL."""
+    """Commands for managing ACL users."""
 
     def set_user(self, name: Word, *rules: Word) -> bool:
-        """Make or change a user, by the rules of ACL SETUSER: ``set_user("ada", "on", ">password", "role:readonly")``."""
+        """Create or modify a user with ACL SETUSER rules: ``set_user("ada", "on", ">password", "role:readonly")``."""
         return self._call("ACL", "SETUSER", name, *rules, shape=done)
 
     def acl_deluser(self, *names: Word) -> int:
-        """Remove users; how many there were."""
+        """Delete users, and return how many existed."""
         return self._call("ACL", "DELUSER", *names)
 
     def acl_users(self) -> list[T]:
-        """Their names."""
+        """Return the names of all users."""
         return self._call("ACL", "USERS")
 
     def acl_list(self) -> list[T]:
-        """Each user as a line of rules."""
+        """Return one line of ACL rules per user."""
         return self._call("ACL", "LIST")
 
     def acl_whoami(self) -> T:
-        """The user of this client."""
+        """Return the name of the user that this client is authenticated as."""
         return self._call("ACL", "WHOAMI")
 
     def acl_genpass(self, bits: int | None = None) -> T:
-        """A password that cannot be guessed."""
+        """Return a securely generated random password."""
         return self._call("ACL", "GENPASS", *([] if bits is None else [bits]))

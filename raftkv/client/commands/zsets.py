@@ -1,6 +1,6 @@
 # mypy: disable-error-code="no-any-return"
 # Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
-"""Sorted sets: changing them, and asking for single members. Ranges are in :mod:`zranges`."""
+"""Sorted set commands for updates and single-member queries. Range queries are in :mod:`zranges`."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from raftkv.client.words import Word, Words, cursor_of_scores, each, number, pai
 
 
 class SortedSetCommands(Caller[T]):
-    """Members in the order of their scores, equal scores in the order of their bytes."""
+    """Commands on sorted sets, whose members are ordered by score and then bytewise."""
 
     def zadd(
         self, key: Word, scores: Mapping[Any, float], *, nx: bool = False, xx: bool = False, gt: bool = False,
         lt: bool = False, ch: bool = False,
     ) -> int:  # fmt: skip
-        """Add members or change their scores; how many are new (``ch``: new or changed)."""
+        """Add members or update their scores. Return how many are new or, with ``ch``, new or changed."""
         words = [word for member, score in scores.items() for word in (score, member)]
         return self._call("ZADD", key, *flags(nx=nx, xx=xx, gt=gt, lt=lt, ch=ch), *words)
 
@@ -26,81 +26,81 @@ class SortedSetCommands(Caller[T]):
         self, key: Word, member: Word, amount: float, *, nx: bool = False, xx: bool = False, gt: bool = False,
         lt: bool = False,
     ) -> float | None:  # fmt: skip
-        """Add to a score (ZADD ... INCR); the new one, None when a condition forbade it."""
+        """Add to a score (ZADD ... INCR). Return the new score, or None if a condition prevented the update."""
         return self._call("ZADD", key, *flags(nx=nx, xx=xx, gt=gt, lt=lt), "INCR", amount, member, shape=number)
 
     def zincrby(self, key: Word, amount: float, member: Word) -> float:
-        """Add to a score; the new one."""
+        """Add to a member's score, and return the new score."""
         return self._call("ZINCRBY", key, amount, member, shape=float)
 
     def zrem(self, key: Word, *members: Word) -> int:
-        """Remove members; how many there were."""
+        """Remove members, and return how many existed."""
         return self._call("ZREM", key, *members)
 
     def zcard(self, key: Word) -> int:
-        """Number of members."""
+        """Return the number of members."""
         return self._call("ZCARD", key)
 
     def zscore(self, key: Word, member: Word) -> float | None:
-        """The score of a member."""
+        """Return the score of a member."""
         return self._call("ZSCORE", key, member, shape=number)
 
     def zmscore(self, key: Word, *members: Words) -> list[float | None]:
-        """The scores of members, in order."""
+        """Return the scores of several members, in order."""
         return self._call("ZMSCORE", key, *each(members))
 
     def zrank(self, key: Word, member: Word) -> int | None:
-        """Place of a member, 0 for the lowest score."""
+        """Return a member's rank, where 0 is the lowest score."""
         return self._call("ZRANK", key, member)
 
     def zrevrank(self, key: Word, member: Word) -> int | None:
-        """Place of a member, 0 for the highest score."""
+        """Return a member's rank, where 0 is the highest score."""
         return self._call("ZREVRANK", key, member)
 
     def zcount(self, key: Word, low: Word, high: Word) -> int:
-        """Number of members with scores from ``low`` to ``high``; ``"(1"`` excludes, ``"-inf"`` and ``"+inf"`` are open."""
+        """Count the members with scores from ``low`` to ``high``. ``"(1"`` is exclusive; ``"-inf"`` is unbounded."""
         return self._call("ZCOUNT", key, low, high)
 
     def zlexcount(self, key: Word, low: Word, high: Word) -> int:
-        """Number of members from ``low`` to ``high``: ``"[a"``, ``"(a"``, ``"-"``, ``"+"``; all scores equal."""
+        """Count the members between lexicographic bounds (``"[a"``, ``"(a"``, ``"-"``, ``"+"``), given equal scores."""
         return self._call("ZLEXCOUNT", key, low, high)
 
     def zpopmin(self, key: Word, count: int = 1) -> list[tuple[T, float]]:
-        """Remove and return those with the lowest scores."""
+        """Remove and return the members with the lowest scores."""
         return self._call("ZPOPMIN", key, count, shape=pairs)
 
     def zpopmax(self, key: Word, count: int = 1) -> list[tuple[T, float]]:
-        """Remove and return those with the highest scores."""
+        """Remove and return the members with the highest scores."""
         return self._call("ZPOPMAX", key, count, shape=pairs)
 
     def zmpop(self, *keys: Word, highest: bool = False, count: int = 1) -> tuple[T, list[tuple[T, float]]] | None:
-        """Pop from the first of ``keys`` that has members; its name, and what was popped."""
+        """Pop from the first non-empty set in ``keys``, and return its key and the popped members."""
         end = "MAX" if highest else "MIN"
         return self._call("ZMPOP", len(keys), *keys, end, "COUNT", count, shape=popped_scores)
 
     def zrandmember(self, key: Word) -> T | None:
-        """Any member."""
+        """Return a random member."""
         return self._call("ZRANDMEMBER", key)
 
     def zrandmember_many(self, key: Word, count: int) -> list[T]:
-        """Up to ``count`` members; with a negative count exactly as many, repeated at will."""
+        """Return up to ``count`` random members. A negative count returns exactly that many and allows repeats."""
         return self._call("ZRANDMEMBER", key, count)
 
     def zremrangebyrank(self, key: Word, start: int, stop: int) -> int:
-        """Remove places ``start`` to ``stop``; how many went."""
+        """Remove the members at ranks ``start`` to ``stop``, and return how many were removed."""
         return self._call("ZREMRANGEBYRANK", key, start, stop)
 
     def zremrangebyscore(self, key: Word, low: Word, high: Word) -> int:
-        """Remove scores ``low`` to ``high``; how many went."""
+        """Remove the members with scores from ``low`` to ``high``, and return how many were removed."""
         return self._call("ZREMRANGEBYSCORE", key, low, high)
 
     def zremrangebylex(self, key: Word, low: Word, high: Word) -> int:
-        """Remove members ``low`` to ``high``; how many went."""
+        """Remove the members in a lexicographic range, and return how many were removed."""
         return self._call("ZREMRANGEBYLEX", key, low, high)
 
     def zscan(
         self, key: Word, cursor_: int = 0, *, match: Word | None = None, count: int | None = None
     ) -> tuple[int, list[tuple[T, float]]]:
-        """Next cursor (0 at the end) and some members with scores."""
+        """Return the next cursor (0 at the end) and a batch of members with their scores."""
         words = [*option("MATCH", match), *option("COUNT", count)]
         return self._call("ZSCAN", key, cursor_, *words, shape=cursor_of_scores)
