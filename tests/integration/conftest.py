@@ -1,8 +1,9 @@
-"""Real clusters: one ``raftkv server`` process a node, on free ports, with data in a temporary directory.
+"""Fixtures for real clusters: one ``raftkv server`` process per node, on free ports, with data in a temporary
+directory.
 
-``cluster`` is a fresh one of three nodes, ``make_cluster(nodes=5, fsync="no")`` starts one of another kind, and
-``shared_cluster`` is the same for the whole run, healed and emptied before each test. Nodes are counted from 0.
-Waiting is always for a condition, with a deadline. The nodes' logs are shown with a test that failed.
+``cluster`` is a fresh three-node cluster, and ``make_cluster(nodes=5, fsync="no")`` starts a custom one.
+``shared_cluster`` is reused for the whole run, and is healed and emptied before each test. Nodes are numbered from 0.
+Tests always wait for a condition, with a deadline. The nodes' logs are shown when a test fails.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ CLUSTERS: pytest.StashKey[list[Cluster]] = pytest.StashKey()
 
 @pytest.fixture(scope="session", autouse=True)
 def _forked_nodes() -> Iterator[None]:
-    """The nodes of all clusters import nothing themselves (:mod:`tests.forks`)."""
+    """Fork the nodes of all clusters from a preloaded process, so that they import nothing (:mod:`tests.forks`)."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("chaos.cluster.spawn", FORKS.spawn)
         yield
@@ -39,15 +40,15 @@ def _forked_nodes() -> Iterator[None]:
 
 @pytest.fixture(name="wait_until", scope="session")
 def _wait_until() -> Callable[..., Any]:
-    """``wait_until(condition, "what", within_s=30)`` for tests: conftest cannot be imported by name."""
+    """Provide ``wait_until(condition, "what", within_s=30)`` as a fixture."""
     return wait_until
 
 
 @pytest.fixture
 def make_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[..., Cluster]]:
-    """Starts clusters that end with the test: ``make_cluster(nodes=1, fsync="no", wait=False)``.
+    """Start clusters that are killed after the test: ``make_cluster(nodes=1, fsync="no", wait=False)``.
 
-    ``start=False``: no node runs yet.
+    With ``start=False``, no node is started.
     """
     made: list[Cluster] = []
     shown = request.node.stash.setdefault(CLUSTERS, [])
@@ -84,7 +85,9 @@ def wait_for_version(cluster: Cluster) -> None:
 
 
 def assert_no_internal_errors(cluster: Cluster) -> None:
-    """A node survives such a bug, so a test could pass over it. Patched nodes and failed applies may be intended."""
+    """Fail if a node logged an internal error, which it would survive unnoticed. Patched nodes and failed applies are
+    exempt.
+    """
     for member in cluster.members if not cluster.patches else ():
         log = member.log.read_text(errors="replace") if member.log.exists() else ""
         found = re.search(r"internal error where=(?!apply).*(\n    .*)*", log)
@@ -92,13 +95,13 @@ def assert_no_internal_errors(cluster: Cluster) -> None:
 
 
 def end(cluster: Cluster) -> None:
-    """Kill every node: one that is told to stop tries for seconds to hand over to others, which end as well."""
+    """Kill every node. A graceful stop would spend seconds transferring leadership to nodes that are also stopping."""
     cluster.kill(*(place for place, one in enumerate(cluster.processes) if one is not None and one.poll() is None))
 
 
 @pytest.fixture
 def cluster(make_cluster: Callable[..., Cluster]) -> Cluster:
-    """Three nodes of this test's own."""
+    """A fresh three-node cluster."""
     return make_cluster()
 
 
@@ -110,7 +113,7 @@ def releases(tmp_path_factory: pytest.TempPathFactory) -> Releases:
 
 @pytest.fixture
 def load_on(tmp_path: Path) -> Iterator[Callable[..., Load]]:
-    """Starts loads that end with the test. The history stays beside the nodes' data."""
+    """Start loads that stop with the test. Their histories are kept next to the nodes' data."""
     loads: list[Load] = []
 
     def start(cluster: Cluster, **options: Any) -> Load:
@@ -133,7 +136,9 @@ SMALL: Final = {
     "log_retain_bytes": 0,
     "disk_reserve_bytes": "1mb",
 }
-"""Rolls, snapshots and compactions within a second; the library of ``powered`` copies whole files."""
+"""Settings that roll, snapshot and compact within a second. Files must be small: the ``powered`` library
+copies them.
+"""
 
 
 @pytest.fixture(scope="session")
@@ -143,7 +148,7 @@ def power_library(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def powered(make_cluster: Callable[..., Cluster], power_library: Path) -> Callable[..., tuple[Cluster, list[Power]]]:
-    """``powered(nodes, fsync="no")``: a cluster none of whose nodes runs yet, and the power of each."""
+    """``powered(nodes, fsync="no")`` returns an unstarted cluster and each node's simulated power supply."""
 
     def make(nodes: int, **settings: object) -> tuple[Cluster, list[Power]]:
         cluster = make_cluster(nodes, start=False, **SMALL | settings)
@@ -158,7 +163,7 @@ def powered(make_cluster: Callable[..., Cluster], power_library: Path) -> Callab
 
 @pytest.fixture
 def mounts(tmp_path: Path) -> Iterator[Callable[..., Path]]:
-    """``mounts(name, *arguments)`` mounts, until the end of the test; skips where that is not allowed."""
+    """``mounts(name, *arguments)`` mounts a file system for the test, or skips the test if that is not allowed."""
     made = []
 
     def mount(name: str, *arguments: str) -> Path:
@@ -177,7 +182,7 @@ def mounts(tmp_path: Path) -> Iterator[Callable[..., Path]]:
 
 @pytest.fixture
 def small_disk(mounts: Callable[..., Path]) -> Callable[[int], Path]:
-    """Mounts a file system of so many bytes."""
+    """Mount a file system of the given size in bytes."""
     return lambda size: mounts("small", "-t", "tmpfs", "-o", f"size={size}", "none")
 
 
@@ -186,7 +191,7 @@ SHARED: pytest.StashKey[Cluster] = pytest.StashKey()
 
 @pytest.fixture(scope="session")
 def session_cluster(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Iterator[Cluster]:
-    """What ``shared_cluster`` heals and empties; tests ask for that one."""
+    """The cluster behind ``shared_cluster``, which is the fixture that tests should use."""
     cluster = pytestconfig.stash[SHARED] = Cluster(free_layout(3, tmp_path_factory.mktemp("shared")))
     try:
         cluster.start_all()
@@ -217,7 +222,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    """The shared cluster takes no time from tests of other folders; ``heal`` would start it again."""
+    """Stop the shared cluster before tests in other folders, to free the CPU. ``heal`` restarts it if needed."""
     shared = item.config.stash.get(SHARED, None)
     if shared is not None and nextitem is not None and Path(__file__).parent not in nextitem.path.parents:
         end(shared)

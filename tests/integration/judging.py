@@ -1,4 +1,4 @@
-"""The verdict on a load: every reply has an explanation, nothing acknowledged is lost, nothing was done twice."""
+"""Checks a load's history: it is linearizable, no acknowledged write is lost, and none is applied twice."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from chaos.load import Load
 
 
 def judge(cluster: Any, load: Load, *, patient: bool = True) -> list[Operation]:
-    """Stop the load; nothing acknowledged is lost, nothing applied twice, the replicas are equal.
+    """Stop the load, then check its history and that the replicas are equal.
 
-    ``patient``: the cluster always came back while raftkv's own client still repeated its write.
+    ``expect_known`` says that the cluster always recovered while raftkv's own client was still retrying, so that none
+    of that client's writes may have an unknown outcome.
     """
     load.stop()
     cluster.heal()
@@ -33,7 +34,7 @@ def judge(cluster: Any, load: Load, *, patient: bool = True) -> list[Operation]:
 
 
 def account_for(operations: list[Operation]) -> None:
-    """The same without the checker, so that each stands for the other: every write is found, or may be missing."""
+    """Cross-check the checker: every acknowledged write is in the final state once, and no rejected write is."""
     last = max(one.process for one in operations)
     final = {one.key: one.result for one in operations if one.process == last}
     for key in sorted(key for key in final if key.startswith("list")):
@@ -41,9 +42,9 @@ def account_for(operations: list[Operation]) -> None:
         there = final[key]
         assert len(there) == len(set(there)), f"{key}: something was applied twice"
         missing = {one.argument for one in appends if one.outcome == "ok"} - set(there)
-        assert not missing, f"{key}: acknowledged, and lost: {sorted(missing)[:5]}"
+        assert not missing, f"{key}: acknowledged but lost: {sorted(missing)[:5]}"
         strangers = set(there) - {one.argument for one in appends if one.outcome != "fail"}
-        assert not strangers, f"{key}: refused, and applied: {sorted(strangers)[:5]}"
+        assert not strangers, f"{key}: rejected but applied: {sorted(strangers)[:5]}"
     for key in sorted(key for key in final if key.startswith("counter")):
         adds = [one.outcome for one in operations if one.key == key and one.action == "add"]
         assert adds.count("ok") <= final[key] <= adds.count("ok") + adds.count("info"), key

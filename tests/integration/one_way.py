@@ -1,4 +1,4 @@
-"""A way to a node that can be made to swallow what goes there, or to break, while the ways from it stand."""
+"""A TCP proxy that can drop or reset the traffic to a node, while the node's outgoing connections keep working."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import Final, Self
 
 LOOPBACK: Final = "127.0.0.1"
 RESET: Final = struct.pack("ii", 1, 0)
-"""SO_LINGER: a closed connection is reset."""
+"""The SO_LINGER value that makes close() reset the connection."""
 
 
 class WayTo:
-    """Forwards connections to a port of this machine."""
+    """Forwards connections to a local port."""
 
     def __init__(self, port: int) -> None:
         self._target = (LOOPBACK, port)
@@ -22,7 +22,7 @@ class WayTo:
         self.address = f"{LOOPBACK}:{self._listener.getsockname()[1]}"
         self._pairs: list[tuple[socket.socket, socket.socket]] = []
         self.swallows = False
-        """What the dialling sides say from now on does not arrive, and nobody is told."""
+        """Whether data from the connecting side is silently dropped."""
         self.swallowed_bytes = 0
 
     def __enter__(self) -> Self:
@@ -34,7 +34,7 @@ class WayTo:
         self.reset()
 
     def reset(self) -> None:
-        """Break all connections."""
+        """Reset all connections."""
         pairs, self._pairs = self._pairs, []
         for end in (end for pair in pairs for end in pair):
             with contextlib.suppress(OSError):

@@ -28,7 +28,7 @@ class Releases:
         self._folder = folder
 
     def tree(self, release: str) -> Path:
-        """The source of a release. Skips the test where the history is absent."""
+        """Return the source tree of a release. Skip the test if the git history is absent."""
         tree = self._folder / release
         if not tree.exists():
             try:
@@ -41,7 +41,7 @@ class Releases:
         return tree
 
     def start(self, cluster: Cluster, place: int, release: str, *words: str) -> None:
-        """Start a node that is down, with further command line ``words``."""
+        """Start a stopped node with the given release and extra command line ``args``."""
         if release == CURRENT:
             cluster.words[place] = list(words)
             cluster.start(place)
@@ -59,7 +59,7 @@ class Releases:
             )
 
     def found(self, cluster: Cluster, release: str) -> Cluster:
-        """Start all founders of a new cluster, and wait until each is registered with its disk."""
+        """Start all initial members of a new cluster, and wait until each is registered with its disk."""
         for place in range(len(cluster.founders)):
             self.start(cluster, place, release)
         cluster.wait_ready()
@@ -74,7 +74,7 @@ class Releases:
         return cluster
 
     def restart(self, cluster: Cluster, place: int, release: str, *words: str) -> None:
-        """One step of a rolling upgrade or rollback."""
+        """Perform one step of a rolling upgrade or rollback."""
         assert cluster.stop(place) == 0
         self.start(cluster, place, release, *words)
         cluster.wait_ready()

@@ -1,4 +1,4 @@
-"""Clients that wait for elements, at any node: who gets what, and that no element is lost or given away twice."""
+"""Blocking commands on any node: which client gets which element, and that none is lost or delivered twice."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from tests.integration.wire import OK, QUEUED, Wire, resp
 SEEDS = range(5)
 ANSWER_S = 20.0
 ELEMENTS = 300
-"""Given out before, while and after a leader is killed."""
+"""The number of elements delivered before, during and after the leader kills."""
 THOUSAND = 1000
 
 
 class Client(Wire):
-    """One that may wait."""
+    """A connection that can report whether it is blocked."""
 
     def __init__(self, port: int) -> None:
         super().__init__(port)
@@ -42,13 +42,13 @@ class Client(Wire):
             return b" flags=b " in beside.do("CLIENT", "LIST", "ID", self.number)[1]
 
     def wait(self, words: str) -> None:
-        """Ask, and come to wait."""
+        """Send a blocking command and wait until the client is blocked."""
         self.send(resp(*words.split()))
         wait_until(self.waits, f"{words} waits")
 
 
 class Ours:
-    """Clients at all nodes in turn."""
+    """Clients spread round-robin over the nodes of a raftkv cluster."""
 
     def __init__(self, cluster: Cluster, proto: int) -> None:
         self.clients = [Client(cluster.ports[number % len(cluster.ports)]) for number in range(CLIENTS)]
@@ -73,7 +73,7 @@ class Ours:
         return found
 
     def unblock(self, client: int, how: bytes) -> Seen:
-        """By way of its own node: others have clients of the same numbers."""
+        """Unblock a client through its own node, because client ids are unique only per node."""
         with Wire(self.clients[client].port) as beside:
             beside.do("HELLO", self.proto)
             return beside.do("CLIENT", "UNBLOCK", self.clients[client].number, how)
@@ -92,7 +92,7 @@ def redis_port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 @pytest.mark.parametrize("proto", [2, 3])
-def test_clients_of_three_nodes_are_served_as_those_of_one_redis(
+def test_clients_on_three_nodes_are_served_like_clients_of_one_redis(
     shared_cluster: Cluster, redis_port: int, proto: int
 ) -> None:
     for seed in SEEDS:
@@ -105,7 +105,7 @@ def test_clients_of_three_nodes_are_served_as_those_of_one_redis(
             ours.close()
 
 
-def test_times_are_kept(shared_cluster: Cluster) -> None:
+def test_timeouts_are_accurate(shared_cluster: Cluster) -> None:
     for port in shared_cluster.ports:
         with Wire(port) as wire:
             for command in ("BLPOP q 0.05", "BLMOVE q r LEFT LEFT 0.3", "BZPOPMIN y z 0.2"):
@@ -114,7 +114,7 @@ def test_times_are_kept(shared_cluster: Cluster) -> None:
                 assert patience_s - 0.002 <= time.monotonic() - began < patience_s + 5
 
 
-def test_a_client_that_hung_up_gets_nothing(shared_cluster: Cluster) -> None:
+def test_disconnected_client_receives_no_element(shared_cluster: Cluster) -> None:
     for port in shared_cluster.ports:
         with Wire(shared_cluster.ports[0]) as producer, Client(port) as next_one:
             gone, half_gone = Client(port), Client(port)
@@ -131,7 +131,7 @@ def test_a_client_that_hung_up_gets_nothing(shared_cluster: Cluster) -> None:
             producer.do("DEL", "q")
 
 
-def test_who_closes_its_half_first_gets_what_there_is(shared_cluster: Cluster) -> None:
+def test_half_closed_client_gets_available_elements_without_blocking(shared_cluster: Cluster) -> None:
     for port in shared_cluster.ports:
         with Wire(port) as wire:
             wire.do("RPUSH", "q", "a")
@@ -141,7 +141,7 @@ def test_who_closes_its_half_first_gets_what_there_is(shared_cluster: Cluster) -
             assert wire.rest() == b"*2\r\n$1\r\nq\r\n$1\r\na\r\n" + b"*-1\r\n" + b":0\r\n"
 
 
-def test_what_follows_waits_too(shared_cluster: Cluster) -> None:
+def test_commands_pipelined_after_a_blocking_command_wait(shared_cluster: Cluster) -> None:
     with Client(shared_cluster.ports[0]) as client, Wire(shared_cluster.ports[1]) as producer:
         client.send(resp("SET", "k", 1) + resp("BRPOP", "q", 0) + resp("INCR", "k") + resp("GET", "k"))
         assert client.read() == OK
@@ -152,7 +152,7 @@ def test_what_follows_waits_too(shared_cluster: Cluster) -> None:
         assert [client.read(), client.read()] == [("integer", 2), ("bulk", b"2")]
 
 
-def test_a_transaction_waits_for_nothing(shared_cluster: Cluster) -> None:
+def test_blocking_commands_do_not_block_in_a_transaction(shared_cluster: Cluster) -> None:
     with Wire(shared_cluster.ports[0]) as wire:
         assert wire.do("MULTI") == OK
         assert wire.do("BLPOP", "q", 0) == wire.do("RPUSH", "q", "a") == wire.do("BLPOP", "q", 0) == QUEUED
@@ -160,14 +160,14 @@ def test_a_transaction_waits_for_nothing(shared_cluster: Cluster) -> None:
         assert wire.do("EXEC") == ("array", [NIL_ARRAY, ("integer", 1), found])
 
 
-def test_a_session_may_ask_for_a_command_without_its_words(shared_cluster: Cluster) -> None:
+def test_session_blocking_command_without_arguments_gets_an_arity_error(shared_cluster: Cluster) -> None:
     with Wire(shared_cluster.ports[0]) as wire:
         session = wire.do("RAFT.SESSION", "OPEN")[1]
         for name in ("BLMPOP", "BZMPOP", "BLPOP", "XREADGROUP"):
             assert "wrong number of arguments" in str(wire.do("RAFT.SESSION", "RUN", session, 1, 0, name))
 
 
-def test_our_client_waits_for_longer_than_its_deadline_when_asked_to(shared_cluster: Cluster) -> None:
+def test_client_library_blocks_beyond_its_deadline(shared_cluster: Cluster) -> None:
     with RaftKV(shared_cluster.addresses, deadline_s=1.5) as client, ThreadPoolExecutor() as pool:
         popped = pool.submit(client.execute, "BLPOP", "q", 0)
         assert client.execute("XREAD", "COUNT", 1, "BLOCK", 1700, "STREAMS", "s", "$") is None
@@ -175,7 +175,7 @@ def test_our_client_waits_for_longer_than_its_deadline_when_asked_to(shared_clus
         assert popped.result() == [b"q", b"a"]
 
 
-def test_a_thousand_waiting_clients_cost_no_entry(shared_cluster: Cluster) -> None:
+def test_a_thousand_blocked_clients_create_no_log_entries(shared_cluster: Cluster) -> None:
     clients = [Wire(shared_cluster.ports[number % 3]) for number in range(THOUSAND)]
     with Wire(shared_cluster.ports[0]) as wire:
         try:
@@ -189,7 +189,7 @@ def test_a_thousand_waiting_clients_cost_no_entry(shared_cluster: Cluster) -> No
 
             wait_until(lambda: waiting() == THOUSAND, "all wait", within_s=60)
             before = shared_cluster.applied(0)
-            time.sleep(1.0)  # nothing is waited for: nothing may happen
+            time.sleep(1.0)  # an idle period, in which no entry may be added
             assert shared_cluster.applied(0) - before <= 1
             wire.do("RPUSH", "q", *range(THOUSAND))
             found = {client.read()[1][1][1] for client in clients}
@@ -200,7 +200,7 @@ def test_a_thousand_waiting_clients_cost_no_entry(shared_cluster: Cluster) -> No
 
 
 class Worker(threading.Thread):
-    """Takes elements for as long as there are any, at whatever node is there."""
+    """Pops elements until stopped, moving to another node after each error."""
 
     def __init__(self, cluster: Cluster, number: int, stopped: threading.Event) -> None:
         super().__init__(daemon=True)
@@ -209,7 +209,7 @@ class Worker(threading.Thread):
         self.stopped = stopped
         self.got: list[bytes] = []
         self.lost = 0
-        """Connections that ended while it waited: it may have been given one element that it never saw."""
+        """Connections lost while blocked. Each may have been sent one element that the worker never saw."""
 
     def run(self) -> None:
         while not self.stopped.is_set():
@@ -224,7 +224,7 @@ class Worker(threading.Thread):
                 self.got.append(found[1])
 
 
-def test_a_killed_leader_loses_no_element_and_gives_none_twice(cluster: Cluster) -> None:
+def test_leader_kill_neither_loses_nor_duplicates_elements(cluster: Cluster) -> None:
     stopped = threading.Event()
     workers = [Worker(cluster, number, stopped) for number in range(9)]
     for worker in workers:
@@ -247,5 +247,5 @@ def test_a_killed_leader_loses_no_element_and_gives_none_twice(cluster: Cluster)
             for worker in workers:
                 worker.join(40)
             missing = {b"%d" % number for number in range(ELEMENTS)} - taken().keys()
-            assert not missing, f"nobody got {sorted(missing)}; left are {producer.lrange('jobs', 0, -1)}"
+            assert not missing, f"not delivered: {sorted(missing)}; still queued: {producer.lrange('jobs', 0, -1)}"
         assert {element: count for element, count in taken().items() if count > 1} == {}

@@ -1,4 +1,4 @@
-"""READ and RAFT.TOKEN on real processes: what each mode answers on a node that is alone, behind, or well."""
+"""READ and RAFT.TOKEN on real processes: each mode on an isolated, a lagging and a healthy node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ OK = ("simple", "OK")
 
 @pytest.fixture
 def alone(make_cluster):
-    """(cluster, connection to a follower that just read ``k`` = ``v`` linearizably, when it was answered), the others killed."""
+    """Yield (cluster, connection, time) after a follower's linearizable read of ``k`` = ``v``, with the other nodes
+    killed.
+    """
     cluster = make_cluster(request_timeout_ms=TIMEOUT_MS)
     leader, follower = cluster.leader(), cluster.follower()
     with Wire(cluster.ports[leader]) as writer:
@@ -32,7 +34,7 @@ def code(reply):
     return str(reply[1]).split()[0].lstrip("-")
 
 
-def test_a_node_that_is_alone_reads_locally_and_not_linearizably(alone):
+def test_isolated_node_serves_local_but_not_linearizable_reads(alone):
     _, wire, _ = alone
     assert wire.do("READ", "LOCAL") == OK
     assert wire.do("GET", "k") == ("bulk", b"v")
@@ -46,7 +48,7 @@ def test_a_node_that_is_alone_reads_locally_and_not_linearizably(alone):
     assert code(wire.do("GET", "k")) == "CLUSTERDOWN"
 
 
-def test_a_bounded_read_is_answered_until_the_bound_is_over(alone):
+def test_bounded_read_is_served_until_the_bound_expires(alone):
     _, wire, answered = alone
     bound_s = 2.0
     assert wire.do("READ", "BOUNDED", int(bound_s * 1000)) == OK
@@ -60,7 +62,7 @@ def test_a_bounded_read_is_answered_until_the_bound_is_over(alone):
     assert code(reply) == "CLUSTERDOWN"
 
 
-def test_a_token_is_read_where_it_was_not_written(make_cluster):
+def test_token_makes_a_write_visible_on_a_lagging_node(make_cluster):
     cluster = make_cluster(request_timeout_ms=3000)
     leader, behind = cluster.leader(), cluster.follower()
     with Wire(cluster.ports[behind]) as reader, Wire(cluster.ports[leader]) as writer:
@@ -89,7 +91,7 @@ def test_a_write_through_a_follower_is_covered_by_its_token(shared_cluster: Clus
                 assert [wire.read(), wire.read()] == [OK, ("bulk", b"%d" % number)]
 
 
-def test_a_token_that_nobody_gave_is_waited_for_and_then_refused(make_cluster):
+def test_token_from_the_future_times_out(make_cluster):
     cluster = make_cluster(request_timeout_ms=TIMEOUT_MS)
     with Wire(cluster.ports[0]) as wire:
         assert wire.do("READ", "AT", "LEAST", 1_000_000) == OK
@@ -117,7 +119,7 @@ def test_reads_and_writes_of_one_pipeline_keep_their_order_in_every_mode(shared_
             assert wire.read() == ("integer", number + 1)
 
 
-def test_a_follower_that_redirects_serves_those_who_want_to_read_there(make_cluster):
+def test_redirecting_follower_serves_local_reads(make_cluster):
     cluster = make_cluster()
     with Wire(cluster.ports[cluster.follower()]) as wire:
         assert wire.do("CONFIG", "SET", "redirect", "moved") == OK
@@ -130,8 +132,8 @@ def test_a_follower_that_redirects_serves_those_who_want_to_read_there(make_clus
         assert code(wire.do("GET", "k")) == "MOVED"
 
 
-def test_what_is_read_behind_watch_is_never_older_than_the_watch(shared_cluster: Cluster):
-    """Or an optimistic transaction would commit what it computed from an old value."""
+def test_read_after_watch_is_never_older_than_the_watch(shared_cluster: Cluster):
+    """Otherwise an optimistic transaction could commit a result computed from a stale value."""
     cluster = shared_cluster
     with Wire(cluster.ports[cluster.follower()]) as wire, Wire(cluster.ports[cluster.leader()]) as other:
         assert wire.do("READ", "LOCAL") == OK
@@ -143,7 +145,7 @@ def test_what_is_read_behind_watch_is_never_older_than_the_watch(shared_cluster:
         assert wire.do("READ") == ("simple", "local")
 
 
-def test_a_leader_that_was_stopped_reads_nothing_old_under_its_lease(make_cluster):
+def test_paused_leader_serves_no_stale_read_under_its_lease(make_cluster):
     cluster = make_cluster(read_lease="yes")
     for number in range(3):
         leader = cluster.leader()

@@ -41,7 +41,9 @@ class Node:
 
     @contextmanager
     def bug(self, where, target, marker=""):
-        """``target`` raises once. Afterwards that is counted under ``where``, and the node serves."""
+        """Make ``target`` raise once. Then check that the error is counted under ``where`` and that the node still
+        serves.
+        """
         expected = self.errors()
         expected[where] += 1
         assert self.admin.do("INJECT", target, marker) == OK
@@ -53,7 +55,7 @@ class Node:
         assert self.http("GET /health").status == 200
 
     def together(self, *requests):
-        """Send (wire, bytes) pairs so that the node reads them in one turn of its loop."""
+        """Send (wire, bytes) pairs so that the node reads them in one event loop iteration."""
         self.cluster.pause(self.place)
         for wire, data in requests:
             wire.send(data)
@@ -139,7 +141,7 @@ def test_parsing_one_socket_of_a_batch(leader):
 
 def test_reading_the_sockets_of_a_batch(leader):
     bad, idle = leader.connect(), leader.connect()
-    with leader.bug("connection", "server.connections.inlet:take"):
+    with leader.bug("connection", "server.connections.batch_reader:take"):
         bad.send(resp("GET", "good"))
         assert bad.is_closed()
         assert idle.do("GET", "good") == VALUE
@@ -147,7 +149,7 @@ def test_reading_the_sockets_of_a_batch(leader):
 
 def test_one_step_of_teardown_does_not_skip_the_others(leader):
     client = leader.connect(("HELLO", 3), ("CLIENT", "TRACKING", "ON"), ("SUBSCRIBE", "gone"))
-    with leader.bug("connection", "server.waits.waiters:Waiters.leave"):
+    with leader.bug("connection", "server.blocking.blocked_clients:BlockedClients.release"):
         client.close()
     assert leader.admin.do("PUBLISH", "gone", "m") == ("integer", 0)
     assert b"tracking_clients:0" in leader.admin.do("INFO", "clients")[1]
@@ -182,9 +184,9 @@ def test_a_server_command(leader):
     assert leader.admin.do("EXISTS", "after") == ("integer", 0)
 
 
-def test_a_server_command_that_answers_later(leader):
+def test_a_server_command_that_replies_later(leader):
     client = leader.connect(("HELLO", 3))
-    with leader.bug("command", "server.feed.service:Feed.watch"):
+    with leader.bug("command", "server.watch.service:WatchService.watch"):
         assert is_indefinite(client.do("RAFT.WATCH", "KEY", "k"))
         assert client.is_closed()
 
@@ -213,7 +215,7 @@ def test_one_read_of_a_shared_barrier(node):
 
 
 @needs_singles
-def test_one_of_the_single_reads_that_run_together(leader):
+def test_one_read_of_an_unpipelined_batch(leader):
     first, bad, last = (leader.connect() for _ in range(3))
     assert leader.admin.do("RPUSH", "list", "x") == ("integer", 1)  # GET of it leaves the fast path
     with leader.bug("read", "machine.runner:Runner._run", "b'list'"):
@@ -223,14 +225,14 @@ def test_one_of_the_single_reads_that_run_together(leader):
 
 
 @needs_singles
-def test_single_reads_fall_back_to_the_general_path(leader):
+def test_unpipelined_reads_fall_back_to_the_general_path(leader):
     client = leader.connect()
     with leader.bug("read", "machine.runner:Runner.answer_each"):
         assert client.do("GET", "good") == VALUE
 
 
 @needs_singles
-def test_writing_the_replies_of_single_reads(leader):
+def test_writing_the_replies_of_unpipelined_reads(leader):
     client = leader.connect()
     with leader.bug("reply", "fast:answer"):
         client.send(resp("GET", "good"))
@@ -261,8 +263,8 @@ def test_a_failed_read_leaves_blocked_clients_served(leader):
 @pytest.mark.parametrize(
     ("target", "request_bytes", "answered"),
     [
-        ("server.connections.outlet:Outlet._send", resp("GETSET", "k", "applied"), b""),
-        ("server.connections.turns:encode", transaction(("GETSET", "k", "applied")), b"+OK\r\n+QUEUED\r\n"),
+        ("server.connections.reply_writer:ReplyWriter._send", resp("GETSET", "k", "applied"), b""),
+        ("server.connections.reply_sequencer:encode", transaction(("GETSET", "k", "applied")), b"+OK\r\n+QUEUED\r\n"),
     ],
     ids=["pipeline", "transaction"],
 )
@@ -285,7 +287,7 @@ def test_the_reply_to_a_request_of_a_session(node):
     assert node.connect().do(*request) == ("bulk", b"poison")
 
 
-def test_an_element_that_could_not_be_sent_goes_back(node):
+def test_an_element_that_could_not_be_sent_is_put_back(node):
     client = node.connect(("RPUSH", "jobs", "poison"))
     with node.bug("reply", "server.connections.blocking:_reply", "poison"):
         client.send(resp("BLPOP", "jobs", 0))
@@ -300,7 +302,7 @@ def message(channel, text):
 
 def test_one_subscriber_of_a_fan_out(leader, follower):
     bad, other = (follower.connect(("SUBSCRIBE", "news")) for _ in range(2))
-    with follower.bug("pubsub", "server.connections.outlet:Outlet._give", "poison"):
+    with follower.bug("pubsub", "server.connections.reply_writer:ReplyWriter._write_to_transport", "poison"):
         assert leader.admin.do("PUBLISH", "news", "poison") == ("integer", 2)
         assert bad.is_closed()
         assert other.read() == message(b"news", b"poison")
@@ -341,7 +343,7 @@ def caching(node):
 
 def test_tracking_that_misses_a_change_invalidates_everything(leader):
     client = caching(leader)
-    with leader.bug("listener", "server.tracking:Tracking._forget"):
+    with leader.bug("listener", "server.tracking:Tracking._invalidate"):
         assert leader.admin.do("SET", "good", "new") == OK
         assert client.read() == ("push", [("bulk", b"invalidate"), ("null", None)])
 
@@ -354,7 +356,7 @@ def test_one_invalidation_message(leader):
         assert other.read() == ("push", [("bulk", b"invalidate"), ("array", [("bulk", b"good")])])
 
 
-def test_a_read_that_could_not_be_tracked_is_not_answered(leader):
+def test_a_read_that_could_not_be_tracked_gets_no_reply(leader):
     client = caching(leader)
     with leader.bug("reply", "server.tracking:Tracking.read", "b'bad'"):
         client.send(resp("GET", "bad"))
@@ -362,7 +364,7 @@ def test_a_read_that_could_not_be_tracked_is_not_answered(leader):
 
 
 def next_news(watcher):
-    """The next push of a watch that is no progress report."""
+    """Return the watch's next push message that is not a progress report."""
     while (parts := [value for _, value in watcher.read()[1]])[2] == []:
         pass
     return parts
@@ -372,7 +374,7 @@ def watching(node, *words):
     return node.connect(("HELLO", 3), ("RAFT.WATCH", "PREFIX", "w", *words))
 
 
-@pytest.mark.parametrize("target", ["machine.changes:Changes._note", "server.feed.service:_shared_out"])
+@pytest.mark.parametrize("target", ["machine.changes:Changes._note", "server.watch.service:_changes_by_watcher"])
 def test_a_watch_that_misses_a_change_ends_before_the_gap(leader, target):
     watcher = watching(leader)
     with leader.bug("listener", target, "w2"):
@@ -386,14 +388,14 @@ def test_a_watch_that_misses_a_change_ends_before_the_gap(leader, target):
 
 def test_one_watcher(leader):
     bad, other = watching(leader), watching(leader)
-    with leader.bug("listener", "server.feed.service:_message", "w1"):
+    with leader.bug("listener", "server.watch.service:_message", "w1"):
         assert leader.admin.do("SET", "w1", "v") == OK
         assert b"w1" not in bad.rest()
         assert next_news(other)[0] == b"changes"
 
 
 def test_the_replay_for_a_watch(leader):
-    with leader.bug("listener", "server.feed.past:Past.changes"):
+    with leader.bug("listener", "server.watch.log_replayer:LogReplayer.changes"):
         kind, _, reason = next_news(watching(leader, "FROM", 2))
         assert kind == b"unwatched"
         assert b"internal error" in reason
@@ -405,7 +407,7 @@ def test_the_replay_for_a_watch(leader):
 def test_monitor(leader, words):
     leader.connect(("MONITOR",))
     client = leader.connect()
-    with leader.bug("listener", "server.clients.monitors:Monitors.tell", "poison"):
+    with leader.bug("listener", "server.client_state.monitors:Monitors.broadcast", "poison"):
         assert client.do(*words)[0] != "error"
         assert client.do("PING") == PONG
 
@@ -441,7 +443,7 @@ def test_a_housekeeping_step_that_always_fails_does_not_skip_later_ones(make_clu
 def test_a_message_from_a_peer(leader, follower):
     """A blocking pop has no timeout that would end the wait for its lost reply."""
     client = follower.connect()
-    with follower.bug("peer", "server.waits.teller:Teller.on_message", "poison"):
+    with follower.bug("peer", "server.blocking.reply_dispatcher:ReplyDispatcher.on_message", "poison"):
         client.send(resp("BLPOP", "jobs", 0))
         assert leader.admin.do("RPUSH", "jobs", "poison") == ("integer", 1)
         assert client.read() == ("array", [("bulk", b"jobs"), ("bulk", b"poison")])
@@ -482,7 +484,7 @@ def test_the_log_has_the_traceback_but_not_the_exceptions_message(leader):
 
 @pytest.mark.parametrize("target", ["consensus.reads:ReadIndex.barrier", "consensus.reads:ReadIndex.pump"])
 def test_an_exception_in_consensus_code_halts_the_node(make_cluster, target):
-    """Both when a client's request has called it and when the event loop has."""
+    """Covers consensus code called both by a client's request and by the event loop."""
     cluster = make_cluster(1, start=False)
     cluster.start_patched(0, injected_bugs.PATCH)
     cluster.wait_ready()

@@ -1,4 +1,4 @@
-"""Keys that expire on real nodes whose clocks differ, while leadership moves: who was seen gone does not come back."""
+"""Expiry on real nodes with skewed clocks while leadership moves: a key seen as expired never reappears."""
 
 from __future__ import annotations
 
@@ -33,21 +33,21 @@ def start(make_cluster: Any, patch: str = "") -> Any:
 
 
 def lives(operations: list[Operation]) -> int:
-    """How many times to live were given."""
+    """Return the number of TTLs that were set successfully."""
     return sum(
         one.model == "expiring" and one.outcome == "ok" and one.action in {"write", "prolong"} for one in operations
     )
 
 
 def hand_over(cluster: Any) -> None:
-    """To the next node, whose clock is another one."""
+    """Transfer leadership to the next node, which has a different clock."""
     leader = cluster.leader()
     with cluster.connect(leader) as connection:
         connection.call("RAFT.TRANSFER", f"n{(leader + 1) % 3 + 1}")
 
 
 @pytest.mark.parametrize("wanted", [300, pytest.param(10_000, marks=pytest.mark.soak)])
-def test_keys_expire_in_one_order_for_all(make_cluster, load_on, wanted):
+def test_all_clients_observe_expiry_in_the_same_order(make_cluster, load_on, wanted):
     cluster = start(make_cluster)
     load = load_on(cluster, clients=12, expiring=1.0)
     while lives(load.recorder.operations()) < wanted:
@@ -56,10 +56,10 @@ def test_keys_expire_in_one_order_for_all(make_cluster, load_on, wanted):
     judge(cluster, load)
 
 
-def test_planted_reads_by_the_clock_are_seen(make_cluster, load_on):
+def test_checker_detects_injected_clock_based_reads(make_cluster, load_on):
     cluster = start(make_cluster, READS_BY_THE_CLOCK)
     load = load_on(cluster, clients=12, expiring=1.0)
     while lives(load.recorder.operations()) < 1500:
         load.wait_acknowledged(200)
     load.stop()
-    assert check(load.recorder.operations()).violations, "keys came back, and the judge did not see it"
+    assert check(load.recorder.operations()).violations, "keys reappeared, but the checker did not detect it"

@@ -1,4 +1,4 @@
-"""RAFT.WATCH: each change once and in order, in the present and from the past, whichever node tells it."""
+"""RAFT.WATCH delivers each change once and in order, live or replayed, from any node."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from tests.integration.wire import OK, Wire
 
 
 def next_message(wire):
-    """Kind, index and content of the next one that says more than how far the log is."""
+    """Return the kind, index and content of the next message that is not a progress report."""
     return wait_until(lambda: (found := [one[1] for one in wire.read()[1]])[2] and found, "a message")
 
 
 def teller(cluster) -> int:
-    """The node at which the client called watcher is."""
+    """Return the node to which the client named "watcher" is connected."""
     for place in cluster.running:
         with cluster.connect(place) as node:
             if b"name=watcher" in node.call("CLIENT", "LIST"):
                 return place
-    raise AssertionError("nobody watches")
+    raise AssertionError("the watcher is not connected")
 
 
-def test_every_node_pushes_the_same_and_refuses_what_makes_no_sense(shared_cluster):
+def test_every_node_pushes_the_same_changes_and_rejects_invalid_arguments(shared_cluster):
     wires = [Wire(port) for port in shared_cluster.ports]
     assert "HELLO 3" in wires[0].do("RAFT.WATCH", "KEY", "k")[1]
     for wire in wires:
@@ -101,7 +101,7 @@ def test_no_change_is_lost_or_repeated_while_nodes_are_killed_and_hang(cluster):
 
 
 @pytest.mark.parametrize("archives", [False, True])
-def test_the_past_reaches_as_far_as_log_and_archive(make_cluster, tmp_path, archives):
+def test_history_reaches_back_as_far_as_log_and_archive(make_cluster, tmp_path, archives):
     archive = (
         {"archive_dir": tmp_path / "archive", "archive_file_bytes": "4kb", "archive_file_s": 1} if archives else {}
     )
@@ -133,7 +133,7 @@ def test_the_past_reaches_as_far_as_log_and_archive(make_cluster, tmp_path, arch
                     next(client.changes(prefix="p:", after=after))
 
 
-def test_who_reads_slowly_or_comes_late_gets_everything(make_cluster):
+def test_slow_and_late_watchers_receive_every_change(make_cluster):
     cluster = make_cluster(1, pubsub_output_buffer_limit="1mb")
 
     async def follow(client, after):
@@ -176,7 +176,7 @@ def test_a_damaged_snapshot_ends_the_watch_and_not_the_node(make_cluster):
         next(client.changes("k"))
 
 
-def test_a_node_that_is_cut_off_says_so(make_cluster):
+def test_partitioned_node_ends_the_watch(make_cluster):
     cluster = make_cluster(faults="yes")
     with Wire(cluster.ports[0]) as wire, Wire(cluster.ports[0]) as admin:
         wire.do("HELLO", 3)
@@ -192,7 +192,7 @@ object.__setattr__(TABLE[b"LCS"], "function", lambda _context, _argv: 1 / 0)
 """
 
 
-def test_a_node_that_halts_within_an_entry_tells_no_part_of_it(make_cluster):
+def test_node_that_halts_within_an_entry_sends_no_part_of_it(make_cluster):
     cluster = make_cluster(1, start=False)
     cluster.start_patched(0, BREAKS)
     cluster.wait_ready()

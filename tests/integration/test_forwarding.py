@@ -1,7 +1,7 @@
-"""Pipelines through followers while the leader changes: in order, never crossed, and without an error.
+"""Pipelines through followers while the leader changes: replies are in order, never mismatched, and not errors.
 
-Each client owns one key and pipelines numbered commands in small packets, so that many are under way at once. A reply
-names the number that it belongs to, so a crossed reply cannot hide; INCR and APPEND show in which order the commands
+Each client owns one key and pipelines numbered commands in small packets, so that many are in flight at once. Each
+reply identifies its command, so a mismatched reply is detected. The stored values show the order in which the commands
 took effect.
 """
 
@@ -26,11 +26,13 @@ from tests.ports import free_ports
 ROUNDS = 2
 PACKETS_AHEAD = 400
 PACE_S = 0.04
-"""So slow that a node which waits for a new leader does not stop reading meanwhile: some packets meet the old one."""
+"""Slow enough that a node waiting for a new leader keeps reading, so that some packets reach the old leader."""
 
 
 class Pipeliner(threading.Thread):
-    """Appends 1, 2, 3 ... to a list, several packets ahead of the replies; ECHOs the number behind each of them."""
+    """Appends 1, 2, 3 ... to a list, several packets ahead of the replies. Final ECHOs check that no reply is left
+    over.
+    """
 
     def __init__(self, port: int, key: str, pace_s: float = 0.0) -> None:
         super().__init__(daemon=True)
@@ -39,7 +41,7 @@ class Pipeliner(threading.Thread):
         self.pace_s = pace_s
         self.stop = threading.Event()
         self.acknowledged: list[tuple[int, int]] = []
-        """(number, length of the list that its RPUSH answered)"""
+        """(number, list length that its RPUSH returned)."""
         self.errors: dict[int, str] = {}
         self.crossed: list[object] = []
         self.failure: BaseException | None = None
@@ -117,7 +119,7 @@ def _drive_through(cluster: Cluster, disturb, clients: list[Pipeliner]) -> None:
                     len(client.acknowledged) >= goal or client.failure
                     for client, goal in zip(clients, goals, strict=True)
                 ),
-                f"every client gets on before disturbance {number}",
+                f"every client makes progress before disturbance {number}",
             )
             disturb()
     finally:
@@ -157,7 +159,7 @@ class TestLeaderChanges:
             _check_list(shared_cluster, client)
         shared_cluster.wait_converged()
 
-    def test_a_killed_leader_is_not_noticed(self, shared_cluster):
+    def test_a_killed_leader_is_invisible_to_clients(self, shared_cluster):
         cluster = shared_cluster
         leader = cluster.leader()
         followers = [place for place in range(3) if place != leader]
@@ -166,7 +168,7 @@ class TestLeaderChanges:
 
         def kill_the_leader() -> None:
             victim = cluster.leader()
-            if victim in followers:  # its clients must live: hand leadership back to where nobody is connected
+            if victim in followers:  # its clients must survive, so move leadership back to the node without clients
                 with Wire(cluster.ports[victim]) as wire:
                     wire.do("RAFT.TRANSFER", cluster.members[leader].node_id)
                 wait_until(lambda: cluster.leader() == leader, "leadership is back")
@@ -218,7 +220,7 @@ def _lead_from(cluster: Cluster, place: int) -> None:
 
 @pytest.fixture
 def one_way(make_cluster):
-    """A cluster led by node 0, the way on which the others send to node 2, and the HTTP API of node 2."""
+    """A cluster led by node 0, the proxy through which the other nodes send to node 2, and node 2's HTTP API."""
     cluster = make_cluster(start=False, request_timeout_ms=20_000)
     follower, web = cluster.members[2], Web(*free_ports(1), "")
     with WayTo(follower.peer_port) as way:
@@ -244,7 +246,7 @@ def _forwarded(cluster: Cluster, place: int) -> int:
 
 
 class TestInFlight:
-    def test_an_answer_that_is_lost_with_the_leaders_connection_comes_from_the_log(self, one_way):
+    def test_a_reply_lost_with_the_leaders_connection_is_recovered_from_the_log(self, one_way):
         cluster, way, _ = one_way
         with Wire(cluster.ports[2]) as client, Wire(cluster.ports[0]) as leader:
             way.swallows = True

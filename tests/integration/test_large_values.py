@@ -1,4 +1,4 @@
-"""Values of many megabytes: nobody loses its office over them, nobody waits for a slow follower, nothing grows without bound."""
+"""Multi-megabyte values cause no election, no wait for a slow follower, and no unbounded memory growth."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from raftkv.cli.connection import ReplyError
 
 MIB = 1024 * 1024
 PATIENT = {"election_timeout_ms": 2000, "heartbeat_ms": 100, "request_timeout_ms": 60_000}
-"""A machine with two cores and three nodes on it, which copies and writes some hundred megabytes a second between them."""
+"""Long timeouts, because three nodes on two cores copy and write hundreds of megabytes per second."""
 SOCKET_S = 90.0
 LINK_BYTES = 64 * MIB
 """Unsent bytes on one link (``BUFFER_BYTES_MAX``)."""
 
 
 def blob(size: int) -> bytes:
-    """Nothing that could be compressed."""
+    """Return incompressible data."""
     return secrets.token_bytes(MIB) * (size // MIB)
 
 
 def office(cluster: Cluster, place: int) -> tuple[str, str, str]:
-    """(role, term, how often the leader changed)."""
+    """Return (role, term, number of leader changes)."""
     status = cluster.status(place) or {}
     return status["role"], status["term"], status["leader_changes"]
 
@@ -38,7 +38,7 @@ def resident_bytes(cluster: Cluster, place: int) -> int:
 
 
 class SmallCommands(threading.Thread):
-    """Writes a little, again and again, and notes how long each took."""
+    """Sends small writes in a loop and records their latencies."""
 
     def __init__(self, cluster: Cluster, place: int) -> None:
         super().__init__(name="small commands")
@@ -67,7 +67,7 @@ class SmallCommands(threading.Thread):
 
 
 @pytest.mark.parametrize("through", [pytest.param("leader", marks=pytest.mark.soak), "follower"])
-def test_values_of_64_mib_do_not_cost_the_leader_its_office(make_cluster, record_property, through):
+def test_values_of_64_mib_do_not_trigger_an_election(make_cluster, record_property, through):
     cluster = make_cluster(**PATIENT)
     leader = cluster.leader()
     place = leader if through == "leader" else cluster.follower()
@@ -85,7 +85,7 @@ def test_values_of_64_mib_do_not_cost_the_leader_its_office(make_cluster, record
     cluster.wait_converged(60)
 
 
-def test_a_follower_that_stands_still_holds_up_nobody_and_costs_the_leader_little(make_cluster, record_property):
+def test_a_paused_follower_blocks_no_writes_and_costs_the_leader_little_memory(make_cluster, record_property):
     cluster = make_cluster(**PATIENT, log_retain_bytes=1024 * MIB)
     leader, stopped = cluster.leader(), cluster.follower()
     value = blob(8 * MIB)
@@ -101,7 +101,8 @@ def test_a_follower_that_stands_still_holds_up_nobody_and_costs_the_leader_littl
         grown = resident_bytes(cluster, leader) - before
     record_property("leader_grew_mib", grown // MIB)
     state = 64 * MIB + 8 * MIB
-    # What waits for the follower, the newest entries and what is being written; all of it sent would be 448 MiB.
+    # Allow for the follower's send buffer, the newest entries and the write in progress. Buffering everything would
+    # take 448 MiB.
     assert grown < state + LINK_BYTES + 64 * MIB + 64 * MIB, f"{grown / MIB:.0f} MiB"
     assert office(cluster, leader) == office_before
     cluster.resume(stopped)
@@ -109,7 +110,7 @@ def test_a_follower_that_stands_still_holds_up_nobody_and_costs_the_leader_littl
     assert office(cluster, leader)[0] == "leader"
 
 
-def test_writes_beyond_the_pending_limit_are_refused_and_were_not_done(make_cluster):
+def test_writes_beyond_the_pending_limit_are_rejected_and_not_applied(make_cluster):
     cluster = make_cluster(
         election_timeout_ms=3000, heartbeat_ms=100, request_timeout_ms=60_000, max_batch_bytes="64kb", max_pending_bytes="1mb"
     )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Real nodes at their limit of memory."""
+"""Real nodes at their memory limit."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OOM = "OOM command not allowed when used memory > 'maxmemory'."
 
 @pytest.fixture
 def nodes(shared_cluster):
-    """Clients of all three, the leader's first."""
+    """Clients of all three nodes, the leader's first."""
     leader = shared_cluster.leader()
     found = [redis.Redis(port=shared_cluster.ports[(leader + n) % 3]) for n in range(3)]
     yield found
@@ -55,7 +55,7 @@ WHILE_FULL = """
 """
 
 
-def test_a_full_node_answers_as_a_full_redis(nodes, tmp_path):
+def test_a_full_node_replies_like_a_full_redis(nodes, tmp_path):
     def answer(client, line):
         try:
             return client.execute_command(*(word.replace("~", "\n").replace("_", " ") for word in line.split()))
@@ -71,7 +71,7 @@ def test_transactions_and_sessions_are_refused_whole_and_a_deletion_helps_at_onc
     nodes[2].config_set("maxmemory", "50kb")
     with shared_cluster.connect(shared_cluster.follower()) as one:
         run = ("RAFT.SESSION", "RUN", one.ask("RAFT.SESSION", "OPEN"))
-        for _ in range(2):  # a repetition gets the first answer
+        for _ in range(2):  # a retry gets the first reply
             assert one.call(*run, 1, 0, "APPEND", "large", "v" * 60_000) == 60_000
         assert OOM in str(one.call(*run, 2, 0, "INCR", "number"))
         for line in ("MULTI", "DEL large", "INCR number"):
@@ -82,7 +82,7 @@ def test_transactions_and_sessions_are_refused_whole_and_a_deletion_helps_at_onc
         assert (one.ask("DEL", "large"), one.ask("INCR", "number")) == (1, 1)
 
 
-def test_everybody_hears_of_an_eviction(nodes, shared_cluster, tmp_path):
+def test_an_eviction_reaches_every_kind_of_listener(nodes, shared_cluster, tmp_path):
     place = shared_cluster.follower()
     node = redis.Redis(port=shared_cluster.ports[place])
     node.config_set("notify-keyspace-events", "EA")
@@ -141,7 +141,7 @@ def test_replicas_stay_equal_through_failover_snapshot_and_restart(make_cluster)
         clients[second].mset({f"{prefix}{n}": os.urandom(1000) for n in range(100)})
         return int(cluster.status(second)["first_index"]) > behind + 10
 
-    wait_until(is_cut, "a log that the first leader cannot go on with")
+    wait_until(is_cut, "the log is compacted past the first leader's index")
     for killed in ((), (0, 1, 2)):
         cluster.kill(*killed)
         cluster.heal()
@@ -153,7 +153,7 @@ def test_replicas_stay_equal_through_failover_snapshot_and_restart(make_cluster)
         cluster.wait_converged()
 
 
-def test_the_lowest_limit_counts_also_in_eventual_databases(make_cluster):
+def test_the_lowest_limit_also_applies_to_eventual_databases(make_cluster):
     cluster = make_cluster(2, start=False, eventual="1", maxmemory_policy="volatile-lru")
     cluster.variables = {1: {"RAFTKV_MAXMEMORY": "200kb"}}
     cluster.heal()
@@ -217,7 +217,7 @@ def test_the_process_stops_growing(make_cluster, policy):
 
 
 def wide_writes(client):
-    """The replies to a pipeline of twelve commands that take 4 MiB each."""
+    """Return the replies to a pipeline of twelve commands that allocate 4 MiB each."""
     pipeline = client.pipeline(transaction=False)
     for n in range(12):
         pipeline.setbit(f"wide{n}", 32 * MIB, 1)

@@ -1,4 +1,6 @@
-"""Pipelines as clients write them, cut anywhere: every reply is that of Redis, whichever way through the server it took."""
+"""Realistic pipelines, split at arbitrary bytes, get the same replies as from Redis on every path through the
+server.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from tests.integration.wire import Wire, resp
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 
 Piece = tuple[list[bytes], bytes]
-"""A command, and how it was written."""
+"""A command's arguments and its encoding."""
 
 PINGS: list[Piece] = [
     ([b"PING"], resp("PING")),
@@ -34,7 +36,7 @@ def redis_port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 
 def _pieces(rng: Random) -> list[Piece]:
-    """A pipeline of one kind, or of several."""
+    """Return a random pipeline of one kind of command, or of mixed kinds."""
     count = rng.randint(1, 40)
     pings = [rng.choice(PINGS) for _ in range(count)]
     commands = [(argv, resp(*argv)) for argv in rng.choice(GROUPS).generate(rng, count)]
@@ -49,7 +51,7 @@ def _sent(wire: Wire, pipeline: bytes, cuts: list[int]) -> None:
 
 @pytest.mark.parametrize("through", ["leader", "follower"])
 @pytest.mark.parametrize("proto", [2, 3])
-def test_replies_to_pipelines_are_those_of_redis(shared_cluster, redis_port, through, proto):
+def test_pipeline_replies_match_redis(shared_cluster, redis_port, through, proto):
     rng = Random(proto)
     place = shared_cluster.leader() if through == "leader" else shared_cluster.follower()
     prologue = [resp("HELLO", proto), resp("FLUSHALL"), *(resp("SCRIPT", "LOAD", text) for text in LOCK_SCRIPTS)]

@@ -1,4 +1,4 @@
-"""Channels on a real cluster: subscribers of every node are told, in order, through restarts and cut links."""
+"""Pub/sub on a real cluster: subscribers on every node receive messages in order, across restarts and broken links."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def listener(cluster, place, **options):
 
 
 def subscribed(cluster, place, *names, **options):
-    """It gets whatever is published from now on, at any node."""
+    """Return a subscriber whose subscriptions are confirmed, so it receives every later message from any node."""
     made = listener(cluster, place, **options)
     made.subscribe(*names)
     for _ in names:
@@ -38,7 +38,7 @@ def taken(pubsub, count):
     return found
 
 
-def test_every_node_tells_its_subscribers_in_order(shared_cluster):
+def test_subscribers_on_every_node_receive_messages_in_order(shared_cluster):
     listeners = [subscribed(shared_cluster, place, "news", protocol=2 + place % 2) for place in range(3)]
     for publisher in range(3):
         with redis.Redis(port=shared_cluster.ports[publisher]) as client:
@@ -55,7 +55,7 @@ def test_every_node_tells_its_subscribers_in_order(shared_cluster):
         one.close()
 
 
-def test_a_node_that_comes_back_hears_and_is_heard_again(cluster, wait_until):
+def test_restarted_node_receives_and_publishes_again(cluster, wait_until):
     stays, leaves = subscribed(cluster, 0, "news"), subscribed(cluster, 1, "news")
     cluster.kill(1)
     with contextlib.suppress(redis.ConnectionError):
@@ -65,15 +65,15 @@ def test_a_node_that_comes_back_hears_and_is_heard_again(cluster, wait_until):
         cluster.start(1)
         cluster.wait_ready()
         again = subscribed(cluster, 1, "news")
-        wait_until(lambda: client.publish("news", "both") == 2, "the node that came back is told")
+        wait_until(lambda: client.publish("news", "both") == 2, "the restarted node receives messages")
         assert b"both" in taken(again, 1)
     with redis.Redis(port=cluster.ports[1]) as client:
-        wait_until(lambda: client.publish("news", "from it") == 2, "it tells the others")
+        wait_until(lambda: client.publish("news", "from it") == 2, "its messages reach the peers")
     while taken(stays, 1) != [b"from it"]:
         pass
 
 
-def test_sentinel_clients_hear_of_a_new_leader(cluster, wait_until):
+def test_sentinel_clients_are_notified_of_a_new_leader(cluster, wait_until):
     old = cluster.leader()
     watcher = subscribed(cluster, (old + 1) % 3, "+switch-master")
     with Wire(cluster.ports[old]) as wire:
@@ -86,7 +86,7 @@ def test_sentinel_clients_hear_of_a_new_leader(cluster, wait_until):
     }
 
 
-def test_who_does_not_read_his_messages_is_disconnected_and_nobody_else(make_cluster):
+def test_only_the_slow_subscriber_is_disconnected(make_cluster):
     cluster = make_cluster(nodes=1, pubsub_output_buffer_limit="1mb")
     reader = subscribed(cluster, 0, "news")
     with (
@@ -106,7 +106,7 @@ def test_who_does_not_read_his_messages_is_disconnected_and_nobody_else(make_clu
     cluster.wait_until(lambda: "pubsub_output_buffer_limit" in cluster.log(0), "the log's thread writes the reason")
 
 
-def test_in_resp2_a_subscriber_asks_for_nothing_else(shared_cluster):
+def test_resp2_subscriber_may_not_run_other_commands(shared_cluster):
     with Wire(shared_cluster.ports[0]) as wire:
         wire.do("SUBSCRIBE", "a")
         kind, text = wire.do("GET", "k")
@@ -117,7 +117,7 @@ def test_in_resp2_a_subscriber_asks_for_nothing_else(shared_cluster):
         assert wire.do("GET", "k")[0] != "error"
 
 
-def test_monitor_shows_what_clients_ask_but_no_password(shared_cluster):
+def test_monitor_shows_commands_but_no_password(shared_cluster):
     port = shared_cluster.ports[shared_cluster.follower()]
     with Wire(port) as wire, redis.Redis(port=port, db=2) as client:
         client.ping()
@@ -135,7 +135,7 @@ def test_monitor_shows_what_clients_ask_but_no_password(shared_cluster):
     assert not any(b"secret" in line for line in lines)
 
 
-def test_every_node_tells_what_happens_to_keys(shared_cluster):
+def test_every_node_sends_keyspace_notifications(shared_cluster):
     for place, port in enumerate(shared_cluster.ports):
         with Wire(port) as settings, redis.Redis(port=shared_cluster.ports[(place + 1) % 3]) as client:
             settings.do("CONFIG", "SET", "notify-keyspace-events", "Exg$")
@@ -203,7 +203,7 @@ def test_an_aborted_transaction_publishes_nothing(shared_cluster):
 
 
 def test_a_node_that_joins_does_not_deliver_the_messages_of_the_old_log(make_cluster, wait_until):
-    """Its recovery is over before it is added, and so before it replays the log."""
+    """The node finishes recovery before it is added, and so before it replays the log."""
     cluster = make_cluster(1, spares=1)
     with redis.Redis(port=cluster.ports[0]) as client:
         client.set("raises the cluster version", 1)
@@ -216,7 +216,7 @@ def test_a_node_that_joins_does_not_deliver_the_messages_of_the_old_log(make_clu
     assert taken(heard, 1) == [b"new"]
 
 
-def test_a_start_does_not_tell_again_what_is_in_the_log(make_cluster, wait_until):
+def test_restart_does_not_redeliver_logged_messages(make_cluster, wait_until):
     cluster = make_cluster(notify_keyspace_events="KA")
     script = "redis.call('PUBLISH', 'c', KEYS[1]) redis.call('INCR', KEYS[1])"
     with cluster.connect(0) as client:

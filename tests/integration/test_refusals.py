@@ -1,4 +1,4 @@
-"""What a node refuses at its start, and what it does when its disk fails: it says why, and nothing is lost."""
+"""Startup errors and disk failures: the node reports the reason, and no data is lost."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.ports import free_layout
 REFUSED = 2
 EXIT_WITHIN_S = 20.0
 VALUE = Random(7).randbytes(1 << 16)
-"""Nothing that could be compressed in the log."""
+"""Incompressible, so that it takes its full size in the log."""
 
 
 def _start(words: list[str], env: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
@@ -34,7 +34,7 @@ def _start(words: list[str], env: dict[str, str] | None = None) -> subprocess.Po
 
 
 def _refusal(process: subprocess.Popen[bytes], code: int = REFUSED) -> str:
-    """What a process that refuses to start says, without a traceback."""
+    """Return the output of a process that refuses to start, checking that it has no traceback."""
     try:
         output, _ = process.communicate(timeout=EXIT_WITHIN_S)
     except subprocess.TimeoutExpired:
@@ -90,7 +90,7 @@ class TestSettings:
             assert "hush" not in text
         assert not (tmp_path / "data").exists(), "a refused node made its directory"
 
-    def test_insecure_is_allowed_and_warned_of(self, tmp_path, make_cluster):
+    def test_insecure_is_allowed_with_a_warning(self, tmp_path, make_cluster):
         cluster = make_cluster(nodes=1, insecure="true", advertise="127.0.0.1:7379")
         assert "insecure" in cluster.log(0)
 
@@ -109,11 +109,11 @@ class TestAddresses:
         text = _refusal(_start(words))
         assert taken in text
         assert "in use" in text
-        assert shared_cluster.status(0) is not None, "the one who had the port still serves"
+        assert shared_cluster.status(0) is not None, "the node that owns the port still serves"
 
 
 class TestDataDirectory:
-    def test_of_another_node_cluster_version_or_in_use(self, make_cluster):
+    def test_foreign_damaged_or_locked_directory_is_refused(self, make_cluster):
         cluster = make_cluster(nodes=1)
         member = cluster.members[0]
         with Wire(member.client_port) as wire:
@@ -154,7 +154,7 @@ class TestDataDirectory:
         with Wire(member.client_port) as wire:
             assert wire.do("GET", "k") == ("bulk", b"kept"), "refusals changed the data"
 
-    def test_whose_log_begins_behind_a_snapshot_is_not_refused(self, make_cluster):
+    def test_log_that_begins_after_a_snapshot_is_accepted(self, make_cluster):
         cluster = make_cluster(nodes=1, segment_bytes=1 << 20, log_retain_bytes=0)
         with Wire(cluster.ports[0]) as wire:
             for _ in range(2):
@@ -170,7 +170,7 @@ class TestDataDirectory:
             assert wire.do("DBSIZE") == ("integer", 31)
             assert wire.do("GET", "k29") == ("bulk", VALUE)
 
-    def test_that_cannot_be_written(self, tmp_path):
+    def test_unwritable_directory_is_refused(self, tmp_path):
         cluster = Cluster(free_layout(1, tmp_path / "nodes"))
         words = server_command(cluster.members[0], cluster.members)
         data = words.index("--data") + 1
@@ -182,7 +182,7 @@ class TestDataDirectory:
             assert str(place) in text
             assert reason in text, text
 
-    def test_on_a_read_only_file_system(self, tmp_path):
+    def test_read_only_file_system_is_refused(self, tmp_path):
         with _mounted(tmp_path / "disk", "size=64m") as disk:
             subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
             cluster = Cluster(free_layout(1, tmp_path / "nodes"))
@@ -220,7 +220,7 @@ class TestPeers:
         ("setting", "reason"),
         [("RAFTKV_CLUSTER_ID", "cluster id 'another'"), ("RAFTKV_PEER_SECRET", "the peer secret differs")],
     )
-    def test_of_another_cluster_or_with_another_secret_stays_outside(self, make_cluster, setting, reason):
+    def test_node_with_another_cluster_id_or_secret_cannot_join(self, make_cluster, setting, reason):
         cluster = make_cluster(wait=False)
         stranger = 2
         cluster.kill(stranger)
@@ -231,7 +231,7 @@ class TestPeers:
         cluster.env = own | {setting: "another"}
         cluster.start(stranger)
         cluster.env = own
-        wait_until(lambda: any(reason in cluster.log(place) for place in (0, 1)), "the others say why")
+        wait_until(lambda: any(reason in cluster.log(place) for place in (0, 1)), "the peers log the reason")
         leader = cluster.leader()
         assert leader != stranger
         with Wire(cluster.ports[leader]) as wire:
@@ -243,7 +243,7 @@ class TestPeers:
         assert _http(cluster.http_ports[stranger], "/ready")[0] == 503
 
     def test_two_nodes_with_one_id(self, make_cluster, tmp_path):
-        """The second one has ports and a directory of its own: it cannot join while the first is there."""
+        """The duplicate has its own ports and directory, and cannot join while the original is running."""
         cluster = make_cluster()
         double = Cluster(free_layout(3, tmp_path / "double"))
         words = server_command(cluster.members[2], cluster.members)
@@ -258,7 +258,7 @@ class TestPeers:
         try:
             wait_until(
                 lambda: any("two nodes were started with the same --id" in cluster.log(place) for place in (0, 1)),
-                "they say so",
+                "the peers log the duplicate id",
             )
             assert cluster.wait_converged()
             for port in cluster.ports:
@@ -277,7 +277,7 @@ def _data(cluster: Cluster, place: int) -> str:
 class TestDiskFails:
     @pytest.mark.parametrize("who", ["leader", "follower"])
     def test_while_running(self, make_cluster, who):
-        """Files of one node may not grow any more: it ends, to be started again, and the others go on."""
+        """One node's files can no longer grow. It exits so that it can be restarted, and the other nodes continue."""
         cluster = make_cluster(segment_bytes=1 << 20, request_timeout_ms=2000)
         place = cluster.leader() if who == "leader" else cluster.follower()
         limit = 512 * 1024
@@ -293,7 +293,7 @@ class TestDiskFails:
         self._assert_kept(cluster, acknowledged)
 
     def _write_until_it_ends(self, cluster: Cluster, place: int) -> dict[str, int]:
-        """SETs through every node, numbered; what was acknowledged until one stopped answering."""
+        """Send numbered SETs through every node until one stops replying. Return the acknowledged ones."""
         acknowledged: dict[str, int] = {}
         with contextlib.ExitStack() as stack:
             wires = [stack.enter_context(Wire(port)) for port in cluster.ports]
@@ -351,7 +351,7 @@ class TestHttp:
             assert _empty_histograms(text) <= {"raftkv_snapshot_duration_seconds", *of_leaders}
         assert "raftkv_" in text
 
-    def test_without_a_majority_nobody_is_ready_but_healthy(self, shared_cluster):
+    def test_without_a_majority_a_node_is_healthy_but_not_ready(self, shared_cluster):
         alone = shared_cluster.follower()
         others = [place for place in range(3) if place != alone]
         for place in others:

@@ -1,4 +1,4 @@
-"""Client-side caching: whoever keeps what he has read is told when it changes, at every node."""
+"""Client-side caching: on every node, a client is notified when a key that it has read changes."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ KEYS = [f"k{number}" for number in range(20)]
 
 @pytest.mark.parametrize("place", ["leader", "follower"])
 @pytest.mark.skipif(redis.VERSION < (6,), reason="the cache of redis-py 5 does not work where hiredis is installed")
-def test_a_caching_client_ends_up_with_what_there_is(shared_cluster, wait_until, monkeypatch, place):
-    """redis-py's own cache reads at one node while others write at all of them."""
-    monkeypatch.setattr(CacheProxyConnection, "MIN_ALLOWED_VERSION", "7.0.0")  # of a Redis, though 6.0 can do it
+def test_caching_client_converges_to_the_current_values(shared_cluster, wait_until, monkeypatch, place):
+    """redis-py's own cache reads from one node while other clients write to all nodes."""
+    monkeypatch.setattr(CacheProxyConnection, "MIN_ALLOWED_VERSION", "7.0.0")  # redis-py demands a newer Redis than tracking needs
     reads_at = getattr(shared_cluster, place)()
     rng = Random(1)
     writers = [redis.Redis(port=port, decode_responses=True) for port in shared_cluster.ports]
@@ -37,7 +37,7 @@ def test_a_caching_client_ends_up_with_what_there_is(shared_cluster, wait_until,
         assert reader.get_cache().size > 0
         calls = writers[reads_at].info("commandstats")["cmdstat_get"]["calls"]
         assert reader.get(KEYS[0]) == "last"
-        assert writers[reads_at].info("commandstats")["cmdstat_get"]["calls"] == calls, "it was asked again"
+        assert writers[reads_at].info("commandstats")["cmdstat_get"]["calls"] == calls, "the read was not served from the cache"
 
 
 def listening(wire, *options):
@@ -45,7 +45,7 @@ def listening(wire, *options):
     assert wire.do("CLIENT", "TRACKING", "ON", *options) == OK
 
 
-def test_a_transaction_and_a_choice_as_rueidis_sends_them(shared_cluster):
+def test_optin_transaction_as_rueidis_sends_it(shared_cluster):
     with Wire(shared_cluster.ports[shared_cluster.follower()]) as reader, Wire(shared_cluster.ports[0]) as writer:
         writer.do("SET", "a", "1")
         listening(reader, "OPTIN")
@@ -57,7 +57,7 @@ def test_a_transaction_and_a_choice_as_rueidis_sends_them(shared_cluster):
         assert reader.read() == ("push", [("bulk", b"invalidate"), ("array", [("bulk", b"b")])])
 
 
-def test_prefixes_tell_of_keys_that_nobody_read(shared_cluster):
+def test_broadcast_prefixes_invalidate_unread_keys(shared_cluster):
     with Wire(shared_cluster.ports[1]) as reader, Wire(shared_cluster.ports[2]) as writer:
         listening(reader, "BCAST", "PREFIX", "user:")
         writer.do("SET", "other", "1")
@@ -65,7 +65,7 @@ def test_prefixes_tell_of_keys_that_nobody_read(shared_cluster):
         assert reader.read() == ("push", [("bulk", b"invalidate"), ("array", [("bulk", b"user:1")])])
 
 
-def test_another_connection_is_told_in_resp2(shared_cluster):
+def test_resp2_invalidations_are_redirected_to_another_connection(shared_cluster):
     port = shared_cluster.ports[0]
     with Wire(port) as told, Wire(port) as reader, Wire(shared_cluster.ports[1]) as writer:
         _, number = told.do("CLIENT", "ID")
@@ -78,7 +78,7 @@ def test_another_connection_is_told_in_resp2(shared_cluster):
         )  # fmt: skip
 
 
-def test_who_may_have_missed_a_change_is_told_to_forget_all(cluster):
+def test_losing_the_leader_invalidates_all_keys(cluster):
     follower = cluster.follower()
     with Wire(cluster.ports[follower]) as reader:
         listening(reader)

@@ -1,4 +1,4 @@
-"""MULTI, EXEC, WATCH, and the commands that change what a connection is: the same conversation with redis-server."""
+"""MULTI, EXEC, WATCH and connection-state commands get the same replies as from redis-server."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ CONVERSATIONS = {
 
 
 def _converse(port: int, script: str) -> list[object]:
-    """Every reply, then whether the server closed. What stands between two PAUSEs is one packet."""
+    """Run a script and return all replies until the server closes. The commands between two PAUSEs form one packet."""
     with Wire(port) as wire:
         wire.do("FLUSHALL")
         if "{id}" in script:
@@ -108,7 +108,7 @@ def redis_port(tmp_path_factory):
 
 
 class TestAsRedis:
-    def test_every_conversation_goes_as_with_redis(self, shared_cluster, redis_port):
+    def test_every_conversation_matches_redis(self, shared_cluster, redis_port):
         leader, follower = shared_cluster.leader(), shared_cluster.follower()
         different = []
         for title, script in CONVERSATIONS.items():
@@ -121,7 +121,7 @@ class TestAsRedis:
 
 
 class TestWatch:
-    def test_of_many_increments_by_check_and_set_none_is_lost(self, shared_cluster):
+    def test_no_check_and_set_increment_is_lost(self, shared_cluster):
         """Optimistic locking through all nodes at once: each success counts exactly once."""
         tries = 25
         wires = [Wire(port) for port in shared_cluster.ports]
@@ -142,7 +142,7 @@ class TestWatch:
         for wire in wires:
             wire.close()
 
-    def test_a_watch_lives_through_a_change_of_leader(self, shared_cluster):
+    def test_a_watch_survives_a_leader_change(self, shared_cluster):
         leader = shared_cluster.leader()
         follower = shared_cluster.follower()
         with Wire(shared_cluster.ports[follower]) as wire, Wire(shared_cluster.ports[follower]) as other:
@@ -177,7 +177,7 @@ class TestConnectionState:
                 assert wire.read() == ("array", [("bulk", b"f"), ("bulk", b"v")])
                 assert wire.read() == ("null", None)
 
-    def test_what_was_sent_before_the_end_is_answered(self, shared_cluster):
+    def test_commands_sent_before_a_half_close_get_replies(self, shared_cluster):
         for port in shared_cluster.ports:
             for sent, expected in (
                 (b"PING\r\n", b"+PONG\r\n"),
@@ -203,7 +203,7 @@ class TestConnectionState:
 
 
 class TestPause:
-    def test_writes_wait_and_reads_go_on(self, shared_cluster):
+    def test_writes_are_paused_and_reads_continue(self, shared_cluster):
         port = shared_cluster.ports[shared_cluster.follower()]
         with Wire(port) as admin, Wire(port) as writer, Wire(port) as reader, Wire(port) as mixed:
             assert admin.do("SET", "k", "before") == OK
@@ -225,7 +225,7 @@ class TestPause:
             assert reader.read()[0] == "array"
             assert reader.read() == PONG
 
-    def test_all_wait_until_time_is_up(self, shared_cluster):
+    def test_all_commands_wait_until_the_pause_ends(self, shared_cluster):
         with Wire(shared_cluster.ports[0]) as admin, Wire(shared_cluster.ports[0]) as wire:
             started = time.monotonic()
             assert admin.do("CLIENT", "PAUSE", 300) == OK
@@ -234,8 +234,8 @@ class TestPause:
             assert time.monotonic() - started >= 0.3
 
 
-def test_replies_to_what_is_queued_arrive_together(shared_cluster):
-    """A system call for each would be most of the work of a pipeline that redis-py makes a transaction."""
+def test_queued_replies_are_sent_together(shared_cluster):
+    """A system call per reply would dominate the cost of a redis-py pipeline, which is a transaction by default."""
     with Wire(shared_cluster.ports[0]) as client:
         client.send(resp("MULTI") + 500 * resp("SET", "k", "v"))
         assert client.socket.recv(1 << 16) == b"+OK\r\n" + 500 * b"+QUEUED\r\n"

@@ -1,4 +1,4 @@
-"""A bare socket to a node: bytes as a test wants them, replies with their kind, and where the connection ends."""
+"""A raw socket to a node, for tests that control the exact bytes sent and check reply types and disconnects."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ QUEUED: Seen = ("simple", "QUEUED")
 
 
 def resp(*words: bytes | str | int) -> bytes:
-    """One command."""
+    """Encode one command."""
     encoded = [word if isinstance(word, bytes) else str(word).encode() for word in words]
     return b"*%d\r\n" % len(encoded) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in encoded)
 
@@ -23,7 +23,7 @@ CLOSE_WITHIN_S = 120
 
 
 class Wire(Connection):
-    """:class:`Connection` that also writes raw bytes, closes its half, and reads to the end."""
+    """A :class:`Connection` that can also write raw bytes, half-close, and read until EOF."""
 
     def __enter__(self) -> Self:
         return self
@@ -39,16 +39,16 @@ class Wire(Connection):
         self._socket.sendall(data)
 
     def do(self, *words: bytes | str | int) -> Seen:
-        """The reply to one command."""
+        """Send one command and return its reply."""
         self.send(resp(*words))
         return self.read()
 
     def half_close(self) -> None:
-        """Say that nothing more will be sent."""
+        """Shut down the sending side."""
         self._socket.shutdown(socket.SHUT_WR)
 
     def rest(self) -> bytes:
-        """Everything until the server closes; a reset counts as the end."""
+        """Read everything until the server closes the connection. A reset counts as a close."""
         found = []
         deadline = time.monotonic() + CLOSE_WITHIN_S  # pings to a replica would reset the socket's timeout for ever
         try:
@@ -60,5 +60,5 @@ class Wire(Connection):
         return b"".join(found)
 
     def is_closed(self) -> bool:
-        """Whether the server ended the connection without another byte; waits for it."""
+        """Wait for the server to close the connection. Return whether it sent no more bytes."""
         return self.rest() == b""

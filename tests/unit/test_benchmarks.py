@@ -25,7 +25,7 @@ def test_the_rounds_measure_what_the_goals_compare():
     assert loads <= measured
 
 
-def test_every_cost_has_its_goal_and_is_a_ratio_of_processor_times():
+def test_every_cost_has_a_goal_and_is_a_ratio_of_cpu_times():
     results = Results()
     for feature in costs.FEATURES:
         for case in costs.CASES:
@@ -34,7 +34,7 @@ def test_every_cost_has_its_goal_and_is_a_ratio_of_processor_times():
     assert [goal.ratio(results.medians()) for goal in COST_GOALS] == [0.75] * costs.table(results).row_count
 
 
-def test_a_ratio_is_of_medians_and_a_latency_is_compared_as_such():
+def test_goals_compare_medians_of_throughput_and_latency():
     results = Results()
     for per_second, p50_ms in ((10.0, 3.0), (30.0, 1.0), (20.0, 2.0)):
         results.add("raftkv", "set 1x1", sample(per_second, p50_ms))
@@ -47,7 +47,7 @@ def test_a_ratio_is_of_medians_and_a_latency_is_compared_as_such():
     assert results.processor_us("raftkv/set 1x1") == {"leader": (20.0, 1.0)}
 
 
-def test_a_case_with_error_replies_is_held_against_no_goal():
+def test_a_case_with_error_replies_is_excluded_from_goals():
     results = Results()
     results.add("raftkv", "set 1x1", sample(10.0))
     results.add("raftkv", "set 1x1", sample(10.0, errors=1))
@@ -55,7 +55,9 @@ def test_a_case_with_error_replies_is_held_against_no_goal():
 
 
 class Cluster:
-    """Three nodes and the network between them: it has a leader again a while after a cut, and a healed node serves late."""
+    """A fake cluster and network. It elects a leader shortly after a partition, and a healed node serves
+    after a delay.
+    """
 
     nodes = 3
     ELECTION_S = 0.2
@@ -76,7 +78,7 @@ class Cluster:
 
     def write(self, place, _timeout_s):
         def put(_key):
-            time.sleep(0.001)  # what a write takes
+            time.sleep(0.001)  # simulated write latency
             return time.perf_counter() >= self.serves_from[place]
 
         return put
@@ -105,7 +107,7 @@ def test_the_table_has_median_worst_and_ratio_and_shows_what_is_missing():
     assert cut[1:] == ("2.000", "2.000", "-", "-", "-")
 
 
-def test_outages_are_measured_by_root_only(monkeypatch):
+def test_outage_benchmark_requires_root(monkeypatch):
     monkeypatch.setattr(sys, "argv", ["outage"])
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(BenchError, match="run this as root"):

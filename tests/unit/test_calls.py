@@ -1,4 +1,4 @@
-"""What nodes ask of each other: two of them, and a wire in the hand of the test."""
+"""Peer calls between two fake nodes, with message delivery controlled by the test."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftkv.server.writes.calls import CALL_MARK, PeerCalls
 
 
 class Node:
-    """One node; ``sent`` is what it put on the wire."""
+    """A fake node. ``sent`` holds the messages that it has sent."""
 
     def __init__(self, name: str) -> None:
         self.me = SimpleNamespace(node_id=name, boot_id="0123456789abcdef0123")
@@ -38,7 +38,7 @@ class Node:
         return self.answers_arrive
 
     def send_application(self, _peer: str, data: bytes, *, answers: bool = False) -> bool:
-        assert answers == bool(self.syncs or self.compactions or self.refuses), "who was asked answers, and only he"
+        assert answers == bool(self.syncs or self.compactions or self.refuses), "only the called node sends responses"
         if self.reachable:
             self.sent.append(data)
         return self.reachable
@@ -65,7 +65,7 @@ def pair() -> tuple[Node, Node]:
     return Node("a"), Node("b")
 
 
-def test_a_sync_is_answered_when_it_is_done(pair):
+def test_sync_responds_when_it_is_done(pair):
     a, b = pair
     a.ask("sync", 42)
     a.deliver(b)
@@ -76,7 +76,7 @@ def test_a_sync_is_answered_when_it_is_done(pair):
     assert a.got == [(None, None)]
 
 
-def test_a_compaction_says_what_it_did(pair):
+def test_compaction_reports_its_result(pair):
     a, b = pair
     a.ask("compact")
     a.deliver(b)
@@ -85,7 +85,7 @@ def test_a_compaction_says_what_it_did(pair):
     assert a.got == [(Compacted(7, 6, 4096), None)]
 
 
-def test_errors_travel(pair):
+def test_errors_reach_the_caller(pair):
     a, b = pair
     a.ask("sync", 1)
     b.refuses = CommandError("Background save already in progress")
@@ -99,7 +99,7 @@ def test_errors_travel(pair):
 
 
 @pytest.mark.parametrize("lacks", ["reachable", "answers_arrive"])
-def test_who_cannot_be_reached_or_answer_is_named(pair, lacks):
+def test_unreachable_peer_is_named_in_the_error(pair, lacks):
     a, _ = pair
     setattr(a, lacks, False)
     a.ask("sync")
@@ -107,7 +107,7 @@ def test_who_cannot_be_reached_or_answer_is_named(pair, lacks):
     assert str(a.got[0][1]) == "CLUSTERDOWN b cannot be reached"
 
 
-def test_a_broken_link_ends_the_wait_and_a_late_answer_finds_nobody(pair):
+def test_broken_link_fails_the_call_and_a_late_response_is_ignored(pair):
     a, b = pair
     a.ask("sync")
     a.deliver(b)
@@ -122,7 +122,7 @@ def test_a_broken_link_ends_the_wait_and_a_late_answer_finds_nobody(pair):
 
 
 @pytest.mark.parametrize(("task", "patience_s"), [("sync", 6.0), ("compact", calls_module.COMPACT_S)])
-def test_nobody_waits_for_ever(pair, task, patience_s):
+def test_calls_time_out(pair, task, patience_s):
     a, _ = pair
     a.ask(task)
     a.now += patience_s - 0.5
@@ -130,7 +130,7 @@ def test_nobody_waits_for_ever(pair, task, patience_s):
     assert a.got == []
     a.now += 0.5
     a.calls.sweep()
-    assert "no answer in time" in str(a.got[0][1])
+    assert "timed out" in str(a.got[0][1])
 
 
 def test_calls_are_bounded(pair, monkeypatch):
@@ -143,7 +143,7 @@ def test_calls_are_bounded(pair, monkeypatch):
 
 @example(b"\x93\x00\xa3\x00\x00\x80")  # text that is no UTF-8
 @given(st.binary(max_size=60))
-def test_no_bytes_raise_anything_but_a_protocol_error(data):
+def test_arbitrary_bytes_raise_only_protocol_errors(data):
     node = Node("a")
     with suppress(ProtocolError):
         node.calls.on_message("b", CALL_MARK + data)

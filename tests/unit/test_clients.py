@@ -1,4 +1,4 @@
-"""The registry of connections and the line that CLIENT LIST shows of one."""
+"""The client registry and the CLIENT LIST format."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def fields_of(line: str) -> dict[str, str]:
     return dict(pair.split("=", 1) for pair in line.split(" "))
 
 
-def test_ids_only_grow_also_after_a_removal() -> None:
+def test_ids_keep_increasing_after_a_removal() -> None:
     registry = ClientRegistry()
     first = make_client(registry.next_id())
     registry.add(first)
@@ -51,7 +51,7 @@ def test_counts_received_and_rejected() -> None:
     assert (registry.count, registry.total_received, registry.total_rejected) == (1, 0, 0)
 
 
-def test_an_id_cannot_be_taken_twice_and_a_stranger_cannot_remove_it() -> None:
+def test_an_id_cannot_be_registered_twice_or_removed_by_another_client() -> None:
     registry = ClientRegistry()
     mine = make_client(1)
     registry.add(mine)

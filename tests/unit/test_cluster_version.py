@@ -1,4 +1,4 @@
-"""When the cluster version rises, what is refused until then, and what a node recovers about earlier releases."""
+"""When the cluster version rises, what is rejected until then, and what a node recovers about earlier releases."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def test_the_version_does_not_rise_before_the_leader_has_applied_its_log(applied
     assert (cluster.entries, cluster.proposer.header()[1]) == ([], 3)
 
 
-def test_writes_do_not_wait_for_ever_for_that():
+def test_writes_fail_when_the_new_leader_cannot_settle_its_version():
     cluster, first, second = Cluster(n2=0), sets(b"a"), sets(b"b")
     cluster.applied_term = 1
     cluster.run(first)
@@ -155,7 +155,7 @@ def test_only_the_commands_that_are_too_new_are_refused():
     assert [b"XADD" in entry or b"PFADD" in entry for entry in cluster.entries] == [False]
 
 
-def test_a_pipeline_that_was_never_parsed_is_looked_at():
+def test_an_unparsed_pipeline_is_screened():
     cluster, ticket = Cluster(n2=1), asked("SET k v", "xadd s * f v")
     ticket.raw, ticket.parsed = encode_commands(ticket.parsed), None
     cluster.run(ticket)
@@ -179,7 +179,7 @@ def test_groups_are_refused_as_a_whole():
     assert cluster.entries == []
 
 
-def test_a_refusal_names_each_member_that_is_in_the_way():
+def test_a_refusal_names_each_member_that_holds_the_version_back():
     cluster, ticket = Cluster(n2=4, n3=0, n4=4), asked("JSON.SET k $ 1")
     cluster.links.info["n2"].version_limit, cluster.down = 2, {"n3"}
     cluster.run(ticket)
@@ -219,7 +219,7 @@ def test_a_follower_refuses_in_place_of_an_older_leader(reply):
     ],
 )
 @on_loop
-async def test_the_handshake_tells_what_a_peer_supports(hello, versions):
+async def test_the_handshake_reports_what_a_peer_supports(hello, versions):
     one = acceptor()
     async with members(one):
         dialler = Dialler(one.port, **hello)
@@ -242,7 +242,7 @@ async def test_a_node_that_is_dialled_learns_that_it_is_too_old():
         assert not one.links.linked("n2")
 
 
-# ------------------------------------------------------------------ what earlier releases left
+# ------------------------------------------------------------------ state left by earlier releases
 def test_the_retained_log_shows_the_version_that_a_snapshot_does_not(tmp_path):
     with Log.open(str(tmp_path / "log")) as log:
         for index, payload in enumerate([b"\x01", header(1, 2), header(2, 1), header(3, 3)], 1):

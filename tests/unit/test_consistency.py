@@ -1,4 +1,4 @@
-"""What reads wait for in each mode, and which time they see."""
+"""What reads wait for at each consistency level, and which time they see."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftkv.server.reads.reader import Readers
 
 
 class Node:
-    """A replica whose barriers and entries the test opens."""
+    """A fake replica whose barriers and entries the test completes."""
 
     def __init__(self):
         self.now = 100.0
@@ -44,7 +44,7 @@ class Node:
         self.gates.gate(consistency)(lambda now_ms, error: self.got.append((name, now_ms, error)))
 
     def barrier(self, *, took_s, now_ms):
-        """A barrier that began now and is completed ``took_s`` later."""
+        """Start a barrier now and complete it ``took_s`` later."""
         self.read(LINEARIZABLE)
         self.now += took_s
         self.barriers.pop()(now_ms, None)
@@ -66,7 +66,7 @@ def bounded(ms):
         ("at least 17", Consistency("at least", 17)),
     ],
 )
-def test_what_read_takes(words, wanted):
+def test_valid_read_arguments_are_parsed(words, wanted):
     assert parse_consistency(words.encode().split()) == wanted
 
 
@@ -74,13 +74,13 @@ def test_what_read_takes(words, wanted):
     "words", ["FRESH", "LOCAL 1", "BOUNDED", "BOUNDED x", "BOUNDED -1", "BOUNDED 99999999999", "AT", "AT LEAST", "AT MOST 3",
               "AT LEAST -1", "AT LEAST 1 2"]
 )  # fmt: skip
-def test_what_read_refuses(words):
+def test_invalid_read_arguments_are_rejected(words):
     with pytest.raises(CommandError):
         parse_consistency(words.encode().split())
 
 
 @given(st.integers(0, 2**31 - 1), st.sampled_from(["bounded", "at least"]))
-def test_a_mode_reads_as_it_is_shown(number, mode):
+def test_a_level_round_trips_through_its_string_form(number, mode):
     one = Consistency(mode, number)
     assert parse_consistency(str(one).encode().split()) == one
 
@@ -113,7 +113,7 @@ def test_a_bound_counts_from_when_the_barrier_began():
     assert len(node.barriers) == 2
 
 
-def test_a_barrier_that_began_earlier_and_ends_later_makes_nothing_older():
+def test_an_older_barrier_that_completes_later_does_not_reduce_freshness():
     node = Node()
     node.read(LINEARIZABLE, "early")
     node.now += 1.0
@@ -133,7 +133,7 @@ def test_a_barrier_that_failed_proves_nothing():
     assert [type(error) for _, _, error in node.got] == [NoLeaderError]
 
 
-def test_a_token_that_is_applied_is_read_at_once_and_one_that_is_not_is_waited_for():
+def test_a_read_waits_only_for_a_token_that_is_not_applied():
     node = Node()
     node.read(Consistency("at least", 5), "there")
     node.read(Consistency("at least", 6), "ahead")
@@ -193,7 +193,7 @@ class World(Node):
         self.machine.apply(index, group)
 
 
-def test_a_key_that_a_linearizable_read_did_not_show_any_more_does_not_come_back():
+def test_a_key_seen_as_expired_by_a_linearizable_read_does_not_reappear():
     world = World()
     world.write(2, 1000, b"SET", b"k", b"v", b"PX", b"500")
     world.ask(LOCAL, b"GET", b"k")
@@ -203,7 +203,7 @@ def test_a_key_that_a_linearizable_read_did_not_show_any_more_does_not_come_back
     world.barriers.pop()(1600, None)
     world.ask(LOCAL, b"GET", b"k")
     world.turn()
-    assert world.answers == [b"v", b"v"], "nobody was told yet that it is gone"
+    assert world.answers == [b"v", b"v"], "no reply has shown the key as expired yet"
     world.write(3, 1600, b"SET", b"other", b"v")
     world.ticks.pop()(3, None)
     world.ask(LOCAL, b"GET", b"k")
@@ -211,7 +211,7 @@ def test_a_key_that_a_linearizable_read_did_not_show_any_more_does_not_come_back
     assert world.answers == [b"v", b"v", None, None]
 
 
-def test_connections_of_one_mode_share_a_reader_and_it_goes_with_them():
+def test_connections_at_one_level_share_a_reader_that_is_freed_with_them():
     world = World()
     mode = bounded(50)
     assert world.readers.of(mode) is not world.readers.of(bounded(60))
@@ -221,7 +221,7 @@ def test_connections_of_one_mode_share_a_reader_and_it_goes_with_them():
     assert len(world.readers._others) == 0
 
 
-def test_an_error_of_the_gate_is_everybodys_answer():
+def test_a_gate_error_fails_every_read():
     world = World()
     for _ in range(2):
         world.ask(Consistency("at least", 9), b"GET", b"k")

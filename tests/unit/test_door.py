@@ -1,4 +1,4 @@
-"""The clients' port while the node recovers, on real sockets."""
+"""The client listener during recovery, on real sockets."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.ports import free_ports
 
 
 class Serving(asyncio.Protocol):
-    """Stands in for the node's connection: says how it was reached, and by whom."""
+    """Stands in for the node's connection: records the handshake state and echoes its input."""
 
     def __init__(self, known) -> None:
         self.known = known
@@ -35,7 +35,7 @@ class Serving(asyncio.Protocol):
 
 
 def run(scenario, **settings):
-    """``scenario(door, connect)`` with a door that listens on a free port."""
+    """Run ``scenario(listener, connect)`` with a listener on a free port."""
 
     async def main():
         progress = Progress(time.monotonic)
@@ -66,7 +66,7 @@ LOADING = b"-LOADING raftkv is loading its data from disk (snapshot: 1.0 of 2.0 
 
 
 @pytest.mark.parametrize("to", ["127.0.0.1", "::1"])
-def test_a_door_on_all_addresses_of_ipv6_hears_ipv4_too(to):
+def test_ipv6_wildcard_listener_also_accepts_ipv4(to):
     async def scenario():
         [port] = free_ports(1)
         settings = Settings(
@@ -89,7 +89,7 @@ def test_a_door_on_all_addresses_of_ipv6_hears_ipv4_too(to):
     asyncio.run(scenario())
 
 
-def test_every_command_is_answered_loading_in_its_place():
+def test_every_command_gets_a_loading_reply_in_order():
     async def scenario(_door, connect):
         reader, writer = await connect()
         writer.write(b"PING\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n*1\r\n$4\r\nEX")
@@ -101,7 +101,7 @@ def test_every_command_is_answered_loading_in_its_place():
     run(scenario)
 
 
-def test_what_a_user_may_not_do_is_refused_and_noted():
+def test_forbidden_command_is_rejected_and_audited():
     async def scenario(door, connect):
         door.node.guard.adopt({"default": User(enabled=True, nopass=True)})
         reader, writer = await connect()
@@ -113,7 +113,7 @@ def test_what_a_user_may_not_do_is_refused_and_noted():
     run(scenario)
 
 
-def test_who_waits_is_handed_over_and_need_not_connect_again():
+def test_early_client_is_handed_over_without_reconnecting():
     async def scenario(door, connect):
         early, half = await connect(), await connect()
         for _, writer in (early, half):
@@ -128,13 +128,13 @@ def test_who_waits_is_handed_over_and_need_not_connect_again():
             writer.write(b"x")
             assert await reader.readexactly(8) == b"served x"
             writer.close()
-        assert await half[0].read() == b""  # its command began before, and its end would mean nothing to the node
+        assert await half[0].read() == b""  # closed because it was in the middle of a command
 
     run(scenario)
 
 
-def test_who_comes_in_the_very_moment_in_which_the_node_serves_is_served(monkeypatch):
-    """The loop tells a connection that it is made a turn after it asked for its protocol."""
+def test_client_accepted_just_as_the_node_starts_serving_is_served(monkeypatch):
+    """The event loop calls connection_made one iteration after it creates the protocol."""
 
     class Overtaken(door_module.Waiting):
         def __init__(self, door, *rest):
@@ -154,8 +154,8 @@ def test_who_comes_in_the_very_moment_in_which_the_node_serves_is_served(monkeyp
 
 
 @pytest.mark.parametrize("command", [b"multi", b"CLIENT REPLY OFF", b"READONLY", b"READ LOCAL"])
-def test_what_rests_on_a_refused_command_is_not_handed_over(command):
-    """A SET behind it would go to another database, or not wait for an EXEC."""
+def test_connection_with_a_rejected_stateful_command_is_not_handed_over(command):
+    """A later SET would otherwise run in a state that the client did not intend, such as outside its transaction."""
 
     async def scenario(door, connect):
         reader, writer = await connect()
@@ -164,15 +164,15 @@ def test_what_rests_on_a_refused_command_is_not_handed_over(command):
             assert (await reader.readline()).startswith(b"-LOADING")
         door.open(Serving)
         writer.write(b"SET k v\r\n")
-        with suppress(ConnectionResetError):  # the SET found nobody
+        with suppress(ConnectionResetError):  # the SET reached a closed socket
             assert await reader.readline() == b""
         writer.close()
 
     run(scenario)
 
 
-def test_clients_may_greet_and_what_they_said_holds():
-    """Every library does so before its first command, and gives up where it fails."""
+def test_handshake_commands_work_and_their_state_carries_over():
+    """Every client library sends them before its first command, and gives up if they fail."""
 
     async def scenario(door, connect):
         reader, writer = await connect()
@@ -199,7 +199,7 @@ def test_clients_may_greet_and_what_they_said_holds():
     run(scenario, requirepass=Secret("swordfish"))
 
 
-def test_what_is_no_resp_gets_an_error_and_the_end():
+def test_invalid_resp_gets_an_error_and_is_closed():
     async def scenario(door, connect):
         reader, writer = await connect()
         writer.write(b"*1\r\n!3\r\n")
@@ -210,7 +210,7 @@ def test_what_is_no_resp_gets_an_error_and_the_end():
     run(scenario)
 
 
-def test_before_auth_nobody_may_declare_much():
+def test_unauthenticated_client_may_not_declare_a_large_argument():
     async def scenario(_door, connect):
         reader, writer = await connect()
         writer.write(b"*1\r\n$100000000\r\n")
@@ -220,7 +220,7 @@ def test_before_auth_nobody_may_declare_much():
     run(scenario, requirepass=Secret("swordfish"))
 
 
-def test_those_who_wait_are_bounded(monkeypatch):
+def test_loading_connections_are_limited(monkeypatch):
     monkeypatch.setattr(door_module, "WAITING_MAX", 2)
 
     async def scenario(door, connect):
@@ -237,7 +237,7 @@ def test_those_who_wait_are_bounded(monkeypatch):
     run(scenario)
 
 
-def test_a_closed_door_ends_those_who_wait():
+def test_closing_the_listener_closes_loading_connections():
     async def scenario(door, connect):
         reader, writer = await connect()
         writer.write(b"PING\r\n")

@@ -22,7 +22,7 @@ REQUEST_S = 5.0
 
 
 class Write(Ticket):
-    """One pipeline of a connection, which is a list of its unanswered tickets."""
+    """One pipeline of a connection. The connection is modelled as the list of its pending requests."""
 
     encoded = True
     room = 1 << 30
@@ -41,7 +41,7 @@ class Write(Ticket):
         return self.connection[0] is self
 
     def answer_raw(self, replies):
-        assert self.reply is None, "answered twice"
+        assert self.reply is None, "completed twice"
         self.reply = replies
         self.connection.remove(self)
 
@@ -56,7 +56,7 @@ class Write(Ticket):
 
 
 class Node:
-    """Stands for the Raft node, the clock and the metrics of one forwarder and its proposer."""
+    """Stands in for the Raft node, the clock and the metrics of one forwarder and its proposer."""
 
     commands_forwarded = 0
 
@@ -83,7 +83,7 @@ class Node:
             soon,
             entry_bytes_max=1 << 16,
             pending_bytes_max=pending_bytes_max,
-            refused=lambda tickets: self.forwarder.take_back(tickets),  # noqa: PLW0108 -- it is made next
+            refused=lambda tickets: self.forwarder.take_back(tickets),  # noqa: PLW0108 -- the forwarder is created next
             account=self,
         )
         self.forwarder = Forwarder(
@@ -124,12 +124,12 @@ class Node:
             done(None, NoLeaderError("this node does not lead"))
 
     def observe_batch(self, commands, size):
-        """Not looked at."""
+        """Ignored."""
 
     def tickets(self, tickets, started):
         self.counted += [one for one in tickets if isinstance(one, Write)]
 
-    # what a test does
+    # test actions
     def write(self, *commands, connection=None):
         ticket = Write(self.connection if connection is None else connection, *commands)
         self.forwarder.submit(ticket)
@@ -230,7 +230,7 @@ def replies(*tickets):
     return [one.reply for one in tickets]
 
 
-def test_the_leader_answers_before_the_origin_has_applied_anything(cluster):
+def test_the_leader_responds_before_the_origin_has_applied_anything(cluster):
     ticket = cluster.b.push(b"x")
     cluster.b.send()
     cluster.a.commit()
@@ -302,7 +302,7 @@ def test_a_batch_that_overtakes_a_lost_one_is_applied_after_it(cluster):
     assert replies(first, second) == [b":1\r\n", b":2\r\n"]
 
 
-def test_the_rest_of_a_partly_answered_batch_comes_from_the_log(cluster, monkeypatch):
+def test_the_rest_of_a_partly_completed_batch_comes_from_the_log(cluster, monkeypatch):
     monkeypatch.setattr(forward_receiver, "MESSAGE_BYTES", 1)
     tickets = [Write([], [b"INCR", b"n"]) for _ in range(3)]
     for ticket in tickets:
@@ -341,7 +341,7 @@ def test_a_write_whose_copies_were_all_rejected_fails_definitely(cluster):
     assert cluster.stored() == []
 
 
-def test_a_busy_leader_refuses_one_batch_and_the_next_goes_on():
+def test_a_busy_leader_rejects_one_batch_and_the_next_proceeds():
     cluster = Cluster(pending_bytes_max=200)
     tickets = [cluster.b.push(value) for value in (b"0", b"1" * 200, b"2")]
     cluster.settle()
@@ -384,7 +384,7 @@ def test_an_origin_that_skips_its_batch_by_snapshot_does_not_repeat_it(cluster):
     assert cluster.stored() == [b"0", b"1"]
 
 
-def test_an_entry_that_fails_and_is_replayed_is_answered_once(cluster, monkeypatch):
+def test_an_entry_that_fails_and_is_replayed_completes_once(cluster, monkeypatch):
     b = cluster.b
     snapshot = list(b.machine.dump())
     first, second = b.push(b"0"), b.push(b"1")
@@ -404,7 +404,7 @@ def test_an_entry_that_fails_and_is_replayed_is_answered_once(cluster, monkeypat
     assert replies(first, second) == [b":1\r\n", b":2\r\n"]
 
 
-def test_an_aborted_command_of_a_batch_is_answered_from_the_log_and_not_repeated(cluster):
+def test_an_aborted_command_of_a_batch_completes_from_the_log_and_is_not_repeated(cluster):
     b = cluster.b
     ticket = b.write([b"INCR", b"n"], [b"RPUSH", b"list", b"x"], [b"INCR", b"n"])
     b.send()

@@ -33,7 +33,7 @@ class Clock:
 
 
 class Wire:
-    """What a forwarder sees of Raft, as plain attributes."""
+    """A fake Raft node for a forwarder, controlled through plain attributes."""
 
     def __init__(self, node_id: str, boot_id: str) -> None:
         self.me = type("Me", (), {"node_id": node_id, "boot_id": boot_id})()
@@ -80,11 +80,11 @@ class Counters:
     protocol_errors = 0
 
     def tickets(self, tickets: list[Ticket], started: float) -> None:
-        """Accounting, of which these tests ask nothing."""
+        """Accounting, which these tests ignore."""
 
 
 class Node:
-    """A forwarder and all that it talks to."""
+    """A forwarder with fakes for all its dependencies."""
 
     def __init__(self, node_id: str, boot: str = "0123456789abcdef0123") -> None:
         self.clock = Clock()
@@ -105,7 +105,7 @@ class Node:
             work()
 
     def deliver_to(self, other: Node) -> None:
-        """Everything this node sent, in order."""
+        """Deliver everything that this node has sent, in order."""
         sent, self.raft.sent[:] = list(self.raft.sent), []
         for _, data in sent:
             other.forwarder.on_parcel(self.raft.me.node_id, data)
@@ -133,7 +133,7 @@ def follower_and_leader() -> tuple[Node, Node]:
 
 
 def assert_that_a_write_is_answered(follower, leader):
-    """It goes to the leader, and its answer comes back."""
+    """Check that a write reaches the leader and that its reply comes back."""
     ticket = Asked()
     follower.forwarder.submit(ticket)
     follower.turn()
@@ -146,15 +146,15 @@ def assert_that_a_write_is_answered(follower, leader):
     assert not follower.raft.answers[-1]
 
 
-def test_a_write_is_given_up_when_its_leader_was_replaced_and_is_silent():
-    """Its sender can go on with the new one, in place of waiting for the deadline."""
+def test_a_write_fails_when_its_leader_was_replaced_and_is_silent():
+    """The client can then continue with the new leader instead of waiting for the deadline."""
     follower, leader = follower_and_leader()
     ticket = Asked()
     follower.forwarder.submit(ticket)
     follower.turn()
     follower.raft.silent.add("l")
     follower.forwarder.sweep()
-    assert ticket.got == [], "nobody else leads yet"
+    assert ticket.got == [], "there is no new leader yet"
     follower.raft.leader_id = "other"
     follower.forwarder.sweep()
     [error] = ticket.got
@@ -163,10 +163,10 @@ def test_a_write_is_given_up_when_its_leader_was_replaced_and_is_silent():
     leader.proposals.tickets[0].answer([OK])
     leader.turn()
     leader.deliver_to(follower)
-    assert ticket.got == [error], "an answer that comes after all finds nobody"
+    assert ticket.got == [error], "a late response is ignored"
 
 
-def test_a_deposed_leader_that_speaks_is_waited_for():
+def test_a_deposed_leader_that_is_reachable_is_awaited():
     follower, leader = follower_and_leader()
     ticket = Asked()
     follower.forwarder.submit(ticket)
@@ -181,12 +181,12 @@ def test_a_deposed_leader_that_speaks_is_waited_for():
     assert ticket.got == [b"+OK\r\n"]
 
 
-def test_a_write_goes_to_the_leader_and_its_answer_comes_back():
+def test_a_write_goes_to_the_leader_and_its_reply_comes_back():
     follower, leader = follower_and_leader()
     assert_that_a_write_is_answered(follower, leader)
 
 
-def test_a_node_that_nobody_has_added_lets_no_write_wait():
+def test_a_node_that_is_not_a_member_fails_writes_immediately():
     node = Node("f")
     ticket = Asked()
     node.forwarder.submit(ticket)
@@ -198,7 +198,7 @@ def test_a_node_that_nobody_has_added_lets_no_write_wait():
     assert (error.code, error.definite) == ("CLUSTERDOWN", True)
 
 
-def test_a_leader_that_lost_its_office_sends_a_forwarded_write_back_to_where_it_came_from():
+def test_a_deposed_leader_returns_a_forwarded_write_to_its_origin():
     follower, leader = follower_and_leader()
     ticket, results = Asked(), []
     run = Group(PLAIN, 0, 1, encode_command(SET), run=Run(b"s" * 16, 1, 0))
@@ -226,7 +226,7 @@ def test_a_leader_that_lost_its_office_sends_a_forwarded_write_back_to_where_it_
     assert bytes(results[0][0]) == b"+OK\r\n"
 
 
-def test_the_answer_to_a_request_of_a_former_life_finds_nobody():
+def test_a_response_to_an_earlier_incarnation_is_ignored():
     follower, leader = follower_and_leader()
     follower.forwarder.submit(Asked())
     follower.turn()
@@ -243,7 +243,7 @@ def test_the_answer_to_a_request_of_a_former_life_finds_nobody():
     assert not ticket.got, "its own request has not even reached the leader"
 
 
-def test_a_write_that_finds_no_leader_in_time_was_certainly_not_done():
+def test_a_write_that_finds_no_leader_in_time_fails_definitely():
     follower = Node("f")
     ticket = Asked()
     follower.forwarder.submit(ticket)
@@ -262,7 +262,7 @@ def test_a_broken_link_leaves_the_outcome_unknown():
     assert [one.definite for one in ticket.got] == [False]
 
 
-def test_a_write_is_not_sent_while_its_answer_could_not_arrive():
+def test_a_write_is_not_sent_while_its_response_could_not_arrive():
     follower, _ = follower_and_leader()
     follower.raft.answers_arrive = False
     ticket = Asked()
@@ -285,7 +285,7 @@ def test_a_node_that_halted_refuses_writes_and_says_why():
     assert not follower.raft.sent
 
 
-def test_a_write_that_is_refused_again_and_again_ends_at_its_deadline():
+def test_a_repeatedly_rejected_write_fails_at_its_deadline():
     follower, leader = follower_and_leader()
     leader.raft.core.halted = "the disk is full"
     ticket = Asked()
@@ -302,7 +302,7 @@ def test_a_write_that_is_refused_again_and_again_ends_at_its_deadline():
     assert not leader.proposals.tickets
 
 
-def test_a_write_that_no_parcel_can_carry_is_refused_where_it_arrived(monkeypatch):
+def test_a_write_too_large_to_forward_is_rejected_locally(monkeypatch):
     follower, _ = follower_and_leader()
     monkeypatch.setattr(forwarding_module, "ENTRY_BYTES_MAX", len(encode_command(SET)) - 1)
     ticket = Asked()
@@ -313,7 +313,7 @@ def test_a_write_that_no_parcel_can_carry_is_refused_where_it_arrived(monkeypatc
     assert follower.raft.sent == []
 
 
-# ------------------------------------------------------------------ what no member sends
+# ------------------------------------------------------------------ malformed messages
 def parcel(
     *groups: bytes, numbers: Any = None, protos: Any = None, entry: Any = None, answers: Any = (), term: Any = 1
 ):
@@ -331,15 +331,15 @@ GOOD = encode_group(Group(PLAIN, 0, 1, encode_command(SET)))
 RUN_HEAD = struct.pack("!16sQQB", b"s" * 16, 1, 0, PLAIN)
 MALFORMED = {
     "no msgpack": b"\xc1",
-    "no parcel": msgspec.msgpack.encode({"a": 1}),
+    "not a message": msgspec.msgpack.encode({"a": 1}),
     "an entry that ends in its header": parcel(GOOD, entry=b"\0"),
     "an entry of another version": parcel(entry=b"\0\x09" + bytes(8) + GOOD, numbers=[1]),
     "more numbers than groups": parcel(GOOD, numbers=[1, 2]),
     "more groups than numbers": parcel(GOOD, GOOD, numbers=[1]),
     "fewer versions than numbers": parcel(GOOD, protos=[]),
-    "a version that is none": parcel(GOOD, protos=[4]),
+    "an invalid RESP version": parcel(GOOD, protos=[4]),
     "a group that ends early": parcel(GOOD[:-1]),
-    "a group of no kind": parcel(group(99)),
+    "a group of an unknown kind": parcel(group(99)),
     "what is not RESP": parcel(group(PLAIN, b"hello, this is not RESP")),
     "fewer commands than declared": parcel(group(PLAIN, encode_command(SET), 2)),
     "more commands than declared": parcel(group(PLAIN, encode_command(SET) * 2, 1)),
@@ -347,11 +347,11 @@ MALFORMED = {
     "a reply instead of a command": parcel(group(PLAIN, b"+this is a reply\r\n")),
     "an error instead of a command": parcel(group(PLAIN, b"-ERR this is a reply\r\n")),
     "nothing instead of a command": parcel(group(PLAIN, b"*-1\r\n" + bytes(0), 0), GOOD),
-    "a command without words": parcel(group(PLAIN, b"*0\r\n*1\r\n$8\r\nFLUSHALL\r\n", 2)),
+    "a command without arguments": parcel(group(PLAIN, b"*0\r\n*1\r\n$8\r\nFLUSHALL\r\n", 2)),
     "a number for a name": parcel(group(PLAIN, b"*2\r\n:123\r\n$3\r\nabc\r\n")),
     "a command in a command": parcel(group(PLAIN, b"*1\r\n*1\r\n$4\r\nPING\r\n")),
-    "a database that is none": parcel(group(PLAIN, encode_command(SET), database=16)),
-    "a watch in a database that is none": parcel(encode_group(Group(TXN, 0, 0, b"", (Watched(99, b"k", 1),)))),
+    "an invalid database": parcel(group(PLAIN, encode_command(SET), database=16)),
+    "a watch in an invalid database": parcel(encode_group(Group(TXN, 0, 0, b"", (Watched(99, b"k", 1),)))),
     "a watch of nothing": parcel(group(WATCH, commands=0)),
     "a session's request without a command": parcel(group(RUN, commands=0, head=RUN_HEAD)),
     "a group that only the leader makes": parcel(encode_group(Group(FORWARDED, 0, 0, b"", numbers=(1, 1, 0)))),
@@ -360,7 +360,7 @@ MALFORMED = {
 
 
 @pytest.mark.parametrize("data", MALFORMED.values(), ids=MALFORMED)
-def test_a_malformed_parcel_is_refused_as_a_whole_and_harms_nobody(data):
+def test_a_malformed_message_is_rejected_as_a_whole_without_side_effects(data):
     follower, leader = follower_and_leader()
     with pytest.raises(ProtocolError):
         leader.forwarder.on_parcel("f", data)
@@ -369,7 +369,7 @@ def test_a_malformed_parcel_is_refused_as_a_whole_and_harms_nobody(data):
     assert_that_a_write_is_answered(follower, leader)
 
 
-def test_the_requests_of_a_malformed_parcel_are_answered_as_certainly_not_done():
+def test_the_requests_of_a_malformed_message_fail_definitely():
     follower, leader = follower_and_leader()
     tickets = [Asked(), Asked()]
     for ticket in tickets:
@@ -395,7 +395,7 @@ def test_the_requests_of_a_malformed_parcel_are_answered_as_certainly_not_done()
         (lambda: Group(TXN, 0, 1, encode_command(SET)), [b"+OK\r\n"]),
     ],
 )
-def test_an_answer_in_the_wrong_form_leaves_the_outcome_unknown(asked, answer):
+def test_a_response_in_the_wrong_form_leaves_the_outcome_unknown(asked, answer):
     follower, _ = follower_and_leader()
     got: list[Any] = []
     ticket = asked()
@@ -411,7 +411,7 @@ def test_an_answer_in_the_wrong_form_leaves_the_outcome_unknown(asked, answer):
     assert [type(error) for error in got] == [UnknownOutcomeError]
 
 
-def test_a_transaction_that_did_not_run_is_answered_by_nothing():
+def test_a_transaction_that_did_not_run_gets_a_nil_reply():
     follower, _ = follower_and_leader()
     got: list[Any] = []
     follower.forwarder.submit(GroupTicket(Group(TXN, 0, 0, b""), [], 2, lambda *one: got.append(one)))
@@ -423,7 +423,7 @@ def test_a_transaction_that_did_not_run_is_answered_by_nothing():
 
 @settings(deadline=None, max_examples=300)
 @given(st.sampled_from([parcel(GOOD, GOOD), *MALFORMED.values()]), st.data())
-def test_whatever_arrives_is_taken_up_or_is_a_protocol_error(start, data):
+def test_any_message_is_accepted_or_is_a_protocol_error(start, data):
     damaged = bytearray(start)
     for _ in range(data.draw(st.integers(0, 3))):
         damaged[data.draw(st.integers(0, len(damaged) - 1))] = data.draw(st.integers(0, 255))
@@ -435,7 +435,7 @@ def test_whatever_arrives_is_taken_up_or_is_a_protocol_error(start, data):
     machine = StateMachine()
     for index, ticket in enumerate(
         leader.proposals.tickets, 1
-    ):  # what was taken up may be refused by the machine, but never stop it
+    ):  # the state machine may reject an accepted request, but must never halt on it
         entry = (
             ticket.group
             if ticket.group is not None

@@ -1,4 +1,4 @@
-"""The leader's time: it goes on over a change of the leader, and comes to agree with the date."""
+"""The leader's clock continues across leader changes and converges to the wall clock."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ START_MS = 1_700_000_000_000
 
 
 class Node:
-    """A member whose clock is ``apart_ms`` from the true time."""
+    """A member whose wall clock is ``skew_ms`` off the true time."""
 
     def __init__(self, apart_ms=0):
         self.now = 50.0
@@ -30,11 +30,11 @@ class Node:
 
     @property
     def apart(self):
-        """How far its time as the leader is from the true one."""
+        """The offset of this node's leader clock from the true time."""
         return self.time.wall_ms() - START_MS - int(1000 * self.now)
 
     def hear(self, apart_ms, *, there_s=0.0, back_s=0.0):
-        """The leader's time, and how long question and answer took."""
+        """Sample a leader with the given skew, with the given request and response delays."""
         self.time.follow(self.asked.append)
         self.now += there_s
         leader_ms = START_MS + int(1000 * self.now) + apart_ms
@@ -42,7 +42,7 @@ class Node:
         self.asked.pop()(leader_ms, None)
 
 
-def test_who_never_followed_has_its_own_date():
+def test_a_node_that_never_followed_uses_its_wall_clock():
     node = Node(300)
     assert node.apart == 300
     node.now += 1000
@@ -50,7 +50,7 @@ def test_who_never_followed_has_its_own_date():
 
 
 @pytest.mark.parametrize("apart_ms", [-400, 400])
-def test_a_new_leader_goes_on_from_the_last_ones_time_and_comes_to_its_own(apart_ms):
+def test_a_new_leader_continues_from_the_previous_time_and_slews_to_its_own(apart_ms):
     node = Node(apart_ms)
     node.hear(0)
     assert abs(node.apart) <= 1
@@ -62,7 +62,7 @@ def test_a_new_leader_goes_on_from_the_last_ones_time_and_comes_to_its_own(apart
     assert node.apart == pytest.approx(apart_ms, abs=2)
 
 
-def test_time_goes_on_from_the_log_when_the_clock_is_behind_it():
+def test_time_continues_from_the_log_when_the_clock_is_behind_it():
     node = Node()
     node.stamp_ms = START_MS + 3_600_000
     first = node.time.wall_ms()
@@ -71,7 +71,7 @@ def test_time_goes_on_from_the_log_when_the_clock_is_behind_it():
     assert node.time.wall_ms() - first == pytest.approx(100_000 * (1 - SLEW), abs=2)
 
 
-def test_a_machine_that_was_asleep_knows_the_date_at_once():
+def test_time_jumps_forward_after_a_suspend():
     node = Node()
     node.apart_ms = JUMP_MS + 1
     assert node.apart == JUMP_MS + 1
@@ -80,7 +80,7 @@ def test_a_machine_that_was_asleep_knows_the_date_at_once():
     assert node.apart == pytest.approx(JUMP_MS + 1 + 1000 * SLEW, abs=2)
 
 
-def test_an_answer_that_took_long_does_not_spoil_a_good_one():
+def test_a_slow_sample_does_not_replace_a_precise_one():
     node = Node(200)
     node.hear(0, there_s=0.001, back_s=0.001)
     node.now += ASK_S
@@ -88,7 +88,7 @@ def test_an_answer_that_took_long_does_not_spoil_a_good_one():
     assert abs(node.apart) < 50
 
 
-def test_the_first_answer_is_better_than_none():
+def test_the_first_sample_is_always_adopted():
     node = Node(2000)
     assert not node.time.is_known
     node.hear(0, there_s=0.1, back_s=0.1)
@@ -96,7 +96,7 @@ def test_the_first_answer_is_better_than_none():
     assert -101 <= node.apart <= 0
 
 
-def test_the_leader_is_asked_now_and_then():
+def test_the_leader_is_sampled_periodically():
     node = Node()
     for _ in range(30):
         node.time.follow(node.asked.append)
@@ -110,8 +110,8 @@ def test_the_leader_is_asked_now_and_then():
     st.integers(-5000, 5000),
     st.lists(st.tuples(st.floats(0, 30), st.integers(-20_000, 20_000), st.integers(0, 30_000)), max_size=20),
 )
-def test_it_never_goes_back(apart_ms, steps):
-    """Whatever the date does, and whatever stamps the log has."""
+def test_time_never_decreases(apart_ms, steps):
+    """This holds for any wall clock jumps and any log timestamps."""
     node = Node(apart_ms)
     last = node.time.wall_ms()
     for passed_s, jump_ms, stamp_ms in steps:
@@ -124,7 +124,7 @@ def test_it_never_goes_back(apart_ms, steps):
 
 
 def test_a_node_does_not_learn_the_time_from_itself():
-    """It asked, then led by its own date, and so got that for an answer."""
+    """The node requested a sample, became leader, and so received its own wall clock time as the response."""
     node = Node(-3000)
     node.time.follow(node.asked.append)
     node.now += 0.1

@@ -1,4 +1,4 @@
-"""Log files: when a new one begins, which old ones go, and that no line is lost on the way."""
+"""Log file rotation: when it happens, which old files are deleted, and that no line is lost."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def opened(path, request):
 
 
 def texts(path):
-    """Oldest first."""
+    """Return the contents of all log files, oldest first."""
     return [one.read_text() for one in sorted(path.parent.iterdir(), key=lambda one: (one == path, one))]
 
 
@@ -40,7 +40,7 @@ def test_lines_stay_whole_and_in_order(opened, path):
     ("rotation", "now", "files"),
     [("hourly", 3599, 1), ("hourly", 3600, 2), ("daily", 86_399, 1), ("daily", 86_400, 2), ("size", 86_400, 1)],
 )
-def test_a_new_period_begins_a_new_file_after_a_restart_too(opened, path, monkeypatch, rotation, now, files):
+def test_a_new_period_starts_a_new_file_even_after_a_restart(opened, path, monkeypatch, rotation, now, files):
     opened(rotation)("a")
     os.utime(path, (3000, 3000))
     monkeypatch.setattr(log_file, "time", SimpleNamespace(time=lambda: now))
@@ -68,7 +68,7 @@ def test_logrotate_may_move_or_truncate_it(opened, path):
     assert texts(path) == ["firstsecond", "fourth"]
 
 
-def test_a_link_is_left_in_its_place(opened, path):
+def test_a_symlink_is_not_rotated(opened, path):
     path.symlink_to("target")
     opened("size")("first", "second")
     assert (path.is_symlink(), path.read_text()) == (True, "firstsecond")

@@ -1,4 +1,4 @@
-"""Log lines into a pipe that nobody reads, for a while."""
+"""Writing log lines to a pipe whose reader stalls."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ def read_all(end: int, found: list[bytes], enough: threading.Event, last: bytes)
     enough.set()
 
 
-def test_a_reader_that_hangs_stops_nobody_and_is_told_what_it_missed(pipe, monkeypatch):
+def test_a_stalled_reader_does_not_block_logging_and_drops_are_reported(pipe, monkeypatch):
     monkeypatch.setattr(log_writer_module, "QUEUED_BYTES_MAX", 200_000)
     reading, writing = pipe
     writer = LineWriter(writing)
     logger = logger_to(writer)
-    for number in range(1000):  # far more than pipe and queue take: with a write on this thread the test would end here
+    for number in range(1000):  # far more than pipe and queue hold: a blocking write would hang here
         logger.warning("%s", f"{number} {LINE}")
     assert writer.dropped > 500
     assert not writer.flush(0.01)
@@ -60,7 +60,7 @@ def test_a_reader_that_hangs_stops_nobody_and_is_told_what_it_missed(pipe, monke
     assert enough.wait(30)
     lines = b"".join(found).decode().splitlines()
     due = 0
-    for line in lines[:-1]:  # each number is written, or in the place where it would be a line tells of it
+    for line in lines[:-1]:  # each number is either written or covered by a drop notice in its position
         missing = re.search(r"log lines are missing.* lines=(\d+)$", line)
         if missing is None:
             assert line.endswith(f"raftkv.test {due} {LINE}")
@@ -69,7 +69,7 @@ def test_a_reader_that_hangs_stops_nobody_and_is_told_what_it_missed(pipe, monke
     assert lines[-1].endswith("raftkv.test the end")
 
 
-def test_what_is_written_in_parts_is_written_whole():
+def test_partial_writes_are_completed():
     got: list[bytes] = []
 
     def bit_by_bit(_descriptor: int, data: memoryview) -> int:
@@ -82,7 +82,7 @@ def test_what_is_written_in_parts_is_written_whole():
     assert b"".join(got) == b"some words\n"
 
 
-def test_a_reader_that_has_gone_costs_lines_and_nothing_else():
+def test_a_closed_pipe_only_drops_lines():
     def broken(_descriptor: int, _data: memoryview) -> int:
         raise OSError(errno.EPIPE, "broken pipe")
 

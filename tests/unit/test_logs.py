@@ -1,4 +1,4 @@
-"""Log lines: one record a line, fields kept, secrets never shown."""
+"""Log format: one line per record, with its fields, and with secrets masked."""
 
 from __future__ import annotations
 

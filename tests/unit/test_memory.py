@@ -1,4 +1,4 @@
-"""Sizes against tracemalloc, the two ledgers against each other, and replicas under a leader that evicts."""
+"""Memory accounting against tracemalloc, its C and Python versions against each other, and replicated eviction."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def commands(*lines, database=0):
 
 
 class Node:
-    """A machine with its budget; ``quick``: it uses the fast path, and answers no writes."""
+    """A state machine with a memory budget. With ``quick``, it uses the fast path and builds no replies to writes."""
 
     def __init__(self, *, quick=True, version=LATEST, **own):
         self.machine = StateMachine(answers_all=not quick)
@@ -125,7 +125,7 @@ def test_memory_usage_is_right_within_a_tenth(kind, keys, elements):
     assert sum(node.read(f"MEMORY USAGE {key}") for key in names) == pytest.approx(real, rel=0.1)
 
 
-def test_a_changed_document_weighs_what_its_copy_does():
+def test_a_modified_document_has_the_same_size_as_its_copy():
     node = Node()
     node.apply(commands(f'JSON.SET old $ {{"long":"{"x" * 2000}","list":["aa","b"],"gone":{{"name":"text"}}}}'))
     node.apply(commands("JSON.DEL old $.gone", 'JSON.STRAPPEND old $.list[*] "c"', "COPY old new"))
@@ -137,7 +137,7 @@ def test_each_type_has_a_weight():
     assert set(WEIGHTS) == {kind.name for kind in KINDS}
 
 
-def test_a_log_entry_sees_nothing_that_only_this_node_knows():
+def test_a_log_entry_does_not_depend_on_node_local_access_data():
     found = []
     for policy in ("noeviction", "allkeys-lru", "allkeys-lfu"):
         node = Node(quick=False, maxmemory_policy=policy)
@@ -151,7 +151,7 @@ def test_a_log_entry_sees_nothing_that_only_this_node_knows():
     assert found[0][:2] == ["74", "0"], "as in logs that were written before"
 
 
-def test_the_fast_path_weighs_as_python_does():
+def test_the_fast_path_computes_the_same_sizes_as_python():
     node = Node(maxmemory="1gb")
     for line in ("HSET hash f{0} value{0}", "RPUSH list value{0}", "HDEL hash f{0}", "LPOP list"):
         for n in range(80):
@@ -160,7 +160,7 @@ def test_the_fast_path_weighs_as_python_does():
             assert 0 <= weighed - node.budget.used < 32
 
 
-def test_a_large_value_whose_elements_grow_is_weighed_again():
+def test_a_large_value_whose_elements_grow_is_measured_again():
     node = Node(maxmemory="1gb")
     node.lead(commands(*(f"HSET hash f{n} v" for n in range(1000))))
     node.lead(commands("HSET hash f500 " + "x" * 1_000_000))
@@ -169,10 +169,10 @@ def test_a_large_value_whose_elements_grow_is_weighed_again():
     assert node.budget.used == 0
 
 
-# ------------------------------------------------------------------ ledgers
+# ------------------------------------------------------------------ accounting
 @settings(max_examples=5, deadline=None)
 @given(st.integers())
-def test_both_ledgers_know_the_same(seed):
+def test_c_and_python_accounting_agree(seed):
     rng, twins = Random(seed), (fast.Ledger(1), plain_ledger.Ledger(1))
     for step in range(6000):
         key = b"%d" % rng.randrange(1500)
@@ -206,7 +206,7 @@ def test_the_counter_grows_slowly_and_decays(make):
 
 
 @pytest.mark.parametrize("quick", [True, False])
-def test_a_command_is_one_use_and_a_look_is_none(quick):
+def test_a_command_counts_as_one_access_and_introspection_as_none(quick):
     node = Node(quick=quick, maxmemory_policy="allkeys-lfu", lfu_log_factor=0, lfu_decay_time=0)
     node.lead(commands("SET old 1", "FLUSHALL", "SET key 1", "INCR key", "GET key", "TOUCH key", "EXPIRE key 99"))
     node.lead(commands("EXISTS key", "TYPE key", "TTL key", "MEMORY USAGE key", "SCAN 0 TYPE string"))
@@ -215,7 +215,7 @@ def test_a_command_is_one_use_and_a_look_is_none(quick):
 
 # ------------------------------------------------------------------ eviction
 @pytest.mark.parametrize("policy", POLICIES)
-def test_replicas_stay_equal_and_count_right_whoever_leads(policy):
+def test_replicas_stay_equal_with_correct_usage_under_any_leader(policy):
     rng = Random(policy)
     nodes = [Node(quick=quick, maxmemory=3000, maxmemory_policy=policy) for quick in (True, False)]
     blind, was_full = Node(), False
@@ -236,7 +236,7 @@ def test_replicas_stay_equal_and_count_right_whoever_leads(policy):
 
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu", "volatile-lru", "volatile-lfu", "volatile-ttl"])
-def test_the_right_keys_stay(policy):
+def test_each_policy_keeps_the_right_keys(policy):
     node = Node(maxmemory="500kb", maxmemory_policy=policy)
     node.lead(sets("hot", 100, "EX 9000"), sets("lasting", 100))
     for step in range(60):
@@ -248,7 +248,7 @@ def test_the_right_keys_stay(policy):
     assert node.holds("lasting") == 100 if policy.startswith("volatile") else node.holds("lasting") < 10
 
 
-def test_small_entries_share_an_eviction_and_little_room_stays_unused():
+def test_small_entries_share_an_eviction_and_little_memory_stays_unused():
     node, evictions = Node(maxmemory="1mb", maxmemory_policy="allkeys-lru"), set()
     node.lead(sets("old", 4000))
     for step in range(100):
@@ -258,7 +258,7 @@ def test_small_entries_share_an_eviction_and_little_room_stays_unused():
     assert 5 < len(evictions) < 15
 
 
-def test_memory_is_not_full_when_less_can_go_than_would_be_convenient():
+def test_memory_is_not_full_when_less_than_the_minimum_eviction_suffices():
     node = Node(maxmemory_policy="volatile-lru")
     node.lead(sets("lasting", 2000), sets("passing", 1, "EX 100"))
     node.lead(setting({"maxmemory": str(node.budget.used - 1)}))
@@ -267,7 +267,7 @@ def test_memory_is_not_full_when_less_can_go_than_would_be_convenient():
 
 
 @pytest.mark.parametrize("cold", [0, 1])
-def test_the_coldest_keys_go_in_whichever_database_they_are(cold):
+def test_the_coldest_keys_are_evicted_from_any_database(cold):
     node = Node(maxmemory_policy="allkeys-lru")
     for database in (cold, 1 - cold):
         node.lead(commands(*(f"SET key{n:03} value" for n in range(400)), database=database))
@@ -276,7 +276,7 @@ def test_the_coldest_keys_go_in_whichever_database_they_are(cold):
     assert [node.machine.keyspace[number].size for number in (cold, 1 - cold)] == [300, 400]
 
 
-def test_a_key_that_has_lost_its_deadline_meanwhile_stays():
+def test_a_victim_that_lost_its_ttl_meanwhile_is_kept():
     node = Node(maxmemory=1, maxmemory_policy="volatile-lru")
     node.lead(sets("key", 3, "EX 100"))
     orders, _ = node.budget.orders(node.now, 0)
@@ -284,7 +284,7 @@ def test_a_key_that_has_lost_its_deadline_meanwhile_stays():
     assert sorted(node.read("KEYS *")) == [b"key0", b"key1"]
 
 
-def test_an_order_is_void_when_the_settings_have_changed_meanwhile():
+def test_a_directive_is_ignored_when_the_settings_have_changed_meanwhile():
     node = Node(maxmemory=1, maxmemory_policy="allkeys-lru")
     node.lead(sets("key", 3))
     orders, _ = node.budget.orders(node.now, 0)
@@ -292,7 +292,7 @@ def test_an_order_is_void_when_the_settings_have_changed_meanwhile():
     assert node.holds("key") == 3
 
 
-def test_room_that_is_being_made_is_made_again_only_if_that_fails():
+def test_an_eviction_in_flight_is_repeated_only_if_it_fails():
     node = Node(maxmemory="10kb", maxmemory_policy="allkeys-random")
     node.lead(sets("key", 100))
     _, failed = node.budget.orders(node.now, 0)
@@ -325,7 +325,7 @@ def test_an_index_counts_and_loses_what_is_evicted():
     assert len(node.machine.keyspace[0].collections.by_name[b"users"].keys) == node.holds("users") < 150
 
 
-def test_watchers_hear_the_cause():
+def test_watchers_see_eviction_as_the_cause():
     node, interests = Node(), Interests()
     interests.add("me", [Interest(0, b"key", True)])
     changes = Changes(node.machine, interests)
@@ -335,7 +335,7 @@ def test_watchers_hear_the_cause():
     assert changes.take() == {2: [(0, b"key1", b"evicted", b"none", None, None)]}
 
 
-def test_nonsense_is_an_answer_in_an_order_and_damage_in_a_snapshot():
+def test_invalid_directives_get_an_error_and_truncated_snapshots_raise():
     node = Node()
     for words in ((), (b"FULL",), (b"SET", b"maxmemory"), (b"EVICT", b"0", b"ALL")):
         assert isinstance(node.apply(order(MEMORY, *words))[0], CommandError)

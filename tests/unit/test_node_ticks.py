@@ -1,4 +1,4 @@
-"""What a member does at a tick once it has stopped or halted, and what it reports how loudly."""
+"""What a stopped or halted member does on a tick, and the severity of its reports."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ TIMING = Timing(heartbeat_s=1 / 16)
 
 
 class Node(RaftNode):
-    """Only its clock, its loop, and a replica that counts ticks."""
+    """A RaftNode with only a clock, a loop, and a replica that counts ticks."""
 
     def __init__(self):
         self.now, self.ticks, self.timers = 128.0, 0, []
@@ -44,7 +44,7 @@ def test_a_node_that_was_stopped_meanwhile_ticks_no_more():
     assert node.timers == []
 
 
-def test_a_halted_node_lets_nobody_wait_for_a_snapshot():
+def test_a_halted_node_fails_snapshot_requests():
     node, told = Node(), []
     node._snapshot_waiters = [lambda index, error: told.append((index, str(error)))]
     node.replica.core.halted = "entry 7 is damaged"
@@ -53,7 +53,7 @@ def test_a_halted_node_lets_nobody_wait_for_a_snapshot():
     assert told == 2 * [(0, "MISCONF entry 7 is damaged")]
 
 
-def test_what_somebody_has_to_look_at_is_reported_as_a_warning_or_an_error():
+def test_problems_that_need_an_operator_are_warnings_or_errors():
     node = Node()
     node.replica.core.halted = "entry 7 is damaged"
     node.tick_after(0.0)

@@ -1,4 +1,4 @@
-"""How far a start is: phases, rates, what the operator sees."""
+"""Startup progress: phases, rates, and the output for the operator."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def clock():
     return Clock()
 
 
-def test_a_phase_says_how_far_how_fast_and_how_long_yet(clock):
+def test_a_phase_reports_progress_rate_and_eta(clock):
     one = Progress(clock)
     one.begin("snapshot")
     one.at(0, 40 << 20)
@@ -38,7 +38,7 @@ def test_a_phase_says_how_far_how_fast_and_how_long_yet(clock):
     assert str(one.picture()) == "snapshot: 10.0 of 40.0 MiB (25%), 5.0 MiB/s, 6 s left"
 
 
-def test_what_a_phase_waited_before_it_began_does_not_count(clock):
+def test_waiting_before_a_phase_starts_is_excluded_from_its_rate(clock):
     one = Progress(clock)
     one.begin("replay")
     clock.now += 60
@@ -48,7 +48,7 @@ def test_what_a_phase_waited_before_it_began_does_not_count(clock):
     assert one.picture().eta_s == 9
 
 
-def test_a_new_phase_begins_at_nothing_and_the_old_one_keeps_its_time(clock):
+def test_a_new_phase_starts_at_zero_and_the_old_duration_is_kept(clock):
     one = Progress(clock)
     one.begin("log")
     clock.now += 3
@@ -64,7 +64,7 @@ def test_a_new_phase_begins_at_nothing_and_the_old_one_keeps_its_time(clock):
     assert (one.over, one.seconds) == (True, {"log": 3.0, "replay": 1.0})
 
 
-def test_who_works_for_an_abandoned_start_is_stopped(clock):
+def test_progress_update_raises_after_abandon(clock):
     one = Progress(clock)
     one.at(1, 2)
     one.abandon()
@@ -73,7 +73,7 @@ def test_who_works_for_an_abandoned_start_is_stopped(clock):
 
 
 def told(clock, monkeypatch, terminal, rounds: int) -> None:
-    """Let ``rounds`` of the teller pass, each a second long."""
+    """Run the progress reporter for ``rounds`` iterations of one second each."""
     one = Progress(clock)
     one.begin("log")
 
@@ -102,7 +102,7 @@ def test_a_terminal_gets_one_line_that_is_rewritten_and_cleared_at_the_end(clock
     assert "\n" not in terminal.getvalue()
 
 
-def test_without_a_terminal_the_log_gets_a_line_now_and_then(clock, monkeypatch, caplog):
+def test_without_a_terminal_progress_is_logged_periodically(clock, monkeypatch, caplog):
     logger = logging.getLogger("raftkv.test")
     monkeypatch.setattr(logger, "handlers", [caplog.handler])  # the one above may have been configured by others
     monkeypatch.setattr(logger, "propagate", False)

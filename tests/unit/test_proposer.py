@@ -1,4 +1,4 @@
-"""From tickets to log entries: what shares an entry, what waits, what is refused, and in which order all are answered."""
+"""From requests to log entries: what shares an entry, what waits, what is rejected, and the order of replies."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ WALL_MS = 1_700_000_000_000
 
 
 class Asked(Ticket):
-    """A ticket that notes its outcome in a common list."""
+    """A request that records its outcome, and its completion order in a shared list."""
 
     __slots__ = ("got", "outcomes")
 
@@ -49,7 +49,7 @@ class Asked(Ticket):
 
 
 class World:
-    """A proposer and what it talks to: a replicator that orders when the test says so."""
+    """A proposer with fake dependencies. Entries commit only when the test says so."""
 
     def __init__(self, *, entry_bytes_max=1 << 20, pending_bytes_max=1 << 20):
         self.machine = StateMachine()
@@ -97,7 +97,7 @@ class World:
         return len(turns)
 
     def commit(self):
-        """The oldest entry on its way is applied; the loop turns."""
+        """Apply the oldest entry in flight, then run one event loop iteration."""
         entry, done = self.on_their_way.pop(0)
         done(self.machine.apply(self.machine.index + 1, entry), None)
         self.turn()
@@ -128,7 +128,7 @@ def test_a_preface_comes_first_and_never_goes_to_another_leader():
     assert (world.refused, over) == ([[ticket]], [1])
 
 
-def test_all_that_arrives_in_one_turn_is_one_entry_and_one_group():
+def test_requests_of_one_loop_iteration_form_one_entry_and_one_group():
     world = World()
     first, second = sets(b"a", b"b"), sets(b"c")
     world.add(first, second)
@@ -142,7 +142,7 @@ def test_all_that_arrives_in_one_turn_is_one_entry_and_one_group():
     assert world.counted == [([first, second], 5.0)]
 
 
-def test_what_arrives_while_an_entry_is_on_its_way_forms_the_next():
+def test_requests_that_arrive_while_an_entry_is_in_flight_form_the_next():
     world = World()
     world.add(sets(b"a"))
     world.turn()
@@ -154,7 +154,7 @@ def test_what_arrives_while_an_entry_is_on_its_way_forms_the_next():
     assert [keys_of(entry) for entry in world.entries] == [[[b"a"]], [[b"b", b"c", b"d"]]]
 
 
-def test_bytes_as_they_came_go_into_the_entry():
+def test_raw_bytes_go_into_the_entry_unchanged():
     world = World()
     raw = b"*3\r\n$3\r\nsEt\r\n$1\r\nk\r\n$2\r\n\r\n\r\n"
     world.add(Asked([[b"sEt", b"k", b"\r\n"]], raw=raw))
@@ -164,7 +164,7 @@ def test_bytes_as_they_came_go_into_the_entry():
     assert world.machine.keyspace[0].get(b"k") == b"\r\n"
 
 
-def test_databases_and_groups_between_plain_tickets_keep_the_order():
+def test_databases_and_groups_between_plain_requests_keep_the_order():
     world, outcomes, got = World(), [], []
     commands = [[b"GET", b"k"], [b"SET", b"k", b"txn"]]
     transaction = group_ticket(Group(TXN, 0, 2, encode_commands(commands)), commands, got)
@@ -187,7 +187,7 @@ def test_databases_and_groups_between_plain_tickets_keep_the_order():
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.integers(1, 4), st.integers(0, 2), st.integers(0, 30), st.booleans()), max_size=30))
-def test_everybody_gets_the_answers_to_his_own_commands_in_the_order_of_arrival(asked):
+def test_each_request_gets_its_own_replies_in_order_of_arrival(asked):
     world, outcomes = World(entry_bytes_max=400), []
     tickets = []
     for number, (count, database, size, turns) in enumerate(asked):
@@ -210,7 +210,7 @@ def test_everybody_gets_the_answers_to_his_own_commands_in_the_order_of_arrival(
         last[ticket.database] = ticket.commands[-1][2]
 
 
-def test_an_entry_has_a_bounded_number_of_commands_and_a_ticket_is_never_split():
+def test_an_entry_has_a_bounded_number_of_commands_and_a_request_is_never_split():
     world = World()
     big = [sets(*[b"k"] * (ENTRY_COMMANDS_MAX - 1)) for _ in range(3)]
     world.add(*big)
@@ -220,7 +220,7 @@ def test_an_entry_has_a_bounded_number_of_commands_and_a_ticket_is_never_split()
     assert [sum(map(len, keys_of(entry))) for entry in world.entries][1:] == [ENTRY_COMMANDS_MAX - 1]
 
 
-def test_an_entry_has_a_bounded_number_of_bytes_or_one_larger_ticket():
+def test_an_entry_has_a_bounded_number_of_bytes_or_one_larger_request():
     ticket = sets(b"k")
     size = len(encode_commands(ticket.commands))
     world = World(entry_bytes_max=2 * size)
@@ -269,7 +269,7 @@ def test_nothing_is_kept_of_an_entry_whose_outcome_is_known(outcome):
     assert kept == []
 
 
-def test_too_many_bytes_waiting_are_refused_as_busy_and_surely_not_done():
+def test_too_many_waiting_bytes_fail_definitely_as_busy():
     size = len(encode_commands([[b"SET", b"k", b"v"]]))
     world = World(pending_bytes_max=2 * size)
     taken, late = [sets(b"a"), sets(b"b")], sets(b"c")
@@ -292,7 +292,7 @@ def test_too_many_bytes_waiting_are_refused_as_busy_and_surely_not_done():
     assert again.got == [[OK]]
 
 
-def test_one_ticket_larger_than_the_bound_is_taken_when_nothing_waits():
+def test_one_request_larger_than_the_bound_is_accepted_when_nothing_waits():
     world = World(pending_bytes_max=10)
     large = sets(b"k" * 100)
     world.add(large)
@@ -301,14 +301,14 @@ def test_one_ticket_larger_than_the_bound_is_taken_when_nothing_waits():
     assert large.got == [[OK]]
 
 
-def test_full_entries_wait_when_too_many_bytes_are_on_their_way():
+def test_full_entries_wait_when_too_many_bytes_are_in_flight():
     size = len(encode_commands([[b"SET", b"k", b"v"]]))
     world = World(entry_bytes_max=size, pending_bytes_max=3 * size)
     world.add(*[sets(b"abc"[at : at + 1]) for at in range(3)])
     world.turn()
     world.add(*[sets(b"def"[at : at + 1]) for at in range(3)])
     world.turn()
-    # Heads count as well, so two entries reach the bound.
+    # Headers count too, so two entries reach the bound.
     assert len(world.entries) == len(world.on_their_way) < FULL_ENTRIES_IN_FLIGHT
     launched = len(world.entries)
     assert launched <= 3
@@ -317,7 +317,7 @@ def test_full_entries_wait_when_too_many_bytes_are_on_their_way():
     assert len(world.entries) == launched + 1
 
 
-def test_commands_that_no_member_could_send_to_another_are_refused_and_surely_not_done(monkeypatch):
+def test_commands_too_large_to_replicate_fail_definitely(monkeypatch):
     size = len(encode_commands([[b"SET", b"k", b"v"]]))
     monkeypatch.setattr(proposer_module, "ENTRY_BYTES_MAX", size)
     world = World()
@@ -332,7 +332,7 @@ def test_commands_that_no_member_could_send_to_another_are_refused_and_surely_no
 
 
 @pytest.mark.parametrize("at_once", [True, False])
-def test_tickets_that_a_former_leader_took_are_given_back_not_failed(at_once):
+def test_requests_of_a_deposed_leader_are_returned_not_failed(at_once):
     world = World()
     world.error_at_once = NoLeaderError("this node does not lead") if at_once else None
     tickets = [sets(b"a"), group_ticket(tick_group(), [], []), sets(b"b")]
@@ -354,7 +354,7 @@ def test_tickets_that_a_former_leader_took_are_given_back_not_failed(at_once):
     "error",
     [UnknownOutcomeError("in time"), UnknownOutcomeError("who knows", code="CLUSTERDOWN"), BusyError("4096 batches")],
 )
-def test_any_other_error_reaches_everybody_as_it_is(error):
+def test_any_other_error_reaches_every_request_unchanged(error):
     world, got = World(), []
     first, second = sets(b"a"), group_ticket(tick_group(), [], got)
     world.add(first, second)
@@ -390,7 +390,7 @@ def test_what_the_server_itself_proposes_is_a_group():
     world.turn()
     assert [(one.kind, one.numbers) for one in groups(world.entries[0])] == [(TICK, ()), (DIGEST, (3, 2**64 - 1))]
     world.commit()
-    assert got == [(1, None), (None, None)], "a tick tells its index"
+    assert got == [(1, None), (None, None)], "a tick returns its index"
     assert world.counted == []
 
 

@@ -1,4 +1,4 @@
-"""Channels across nodes: who is told, in which order, whatever the links do."""
+"""Pub/sub across nodes: which clients receive a message, and in which order, under link faults."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Net:
             function()
 
     def settle(self, patience_s=0.0):
-        """Until nothing is under way; with patience, what is never answered is given up as well."""
+        """Deliver messages until none is in flight. Timers due within ``timeout_s`` fire too."""
         while True:
             self.run_timers(self.now + patience_s)
             arrived = [
@@ -73,7 +73,7 @@ class Node:
         self.pubsub = PubSub(others, applied=lambda: self.applied)
 
     def apply(self, *messages):
-        """The next entry, which publishes these on the channel ``c``."""
+        """Apply the next entry, which publishes ``messages`` on the channel ``c``."""
         self.applied += 1
         for message in messages:
             self.pubsub.published_here(b"PUBLISH", b"c", message)
@@ -93,7 +93,7 @@ class Node:
 
 
 class Listener:
-    """A client in RESP3, and what it got."""
+    """A RESP3 client that records the messages it receives."""
 
     def __init__(self, node):
         self.node, self._parser, self.got = node, ReplyParser(), []
@@ -109,7 +109,7 @@ class Listener:
         return self.node.pubsub.subscribe(self.client, kind, list(names), wait=False)
 
 
-def test_all_who_listen_are_told_and_counted():
+def test_all_subscribers_receive_a_message_and_are_counted():
     net = Net("a", "b", "c")
     one, two, three = (net.nodes[name].connect() for name in "abc")
     one.listen(CHANNEL, b"news")
@@ -124,7 +124,7 @@ def test_all_who_listen_are_told_and_counted():
     assert three.got == [[b"smessage", b"news", b"2"]]
 
 
-def test_a_subscription_is_confirmed_when_others_have_heard_or_do_not_answer():
+def test_a_subscription_is_confirmed_when_peers_acknowledge_or_time_out():
     net = Net("a", "b", "c")
     listener = net.nodes["a"].connect()
 
@@ -146,7 +146,7 @@ def test_a_subscription_is_confirmed_when_others_have_heard_or_do_not_answer():
     asyncio.run(check())
 
 
-def test_who_leaves_while_he_waits_is_forgotten_everywhere():
+def test_a_client_that_leaves_before_confirmation_is_removed_everywhere():
     net = Net("a", "b")
     listener = net.nodes["a"].connect()
 
@@ -174,7 +174,7 @@ STEPS = st.one_of(
 
 
 @given(st.lists(STEPS, max_size=40), st.sampled_from([CHANNEL, SHARD]), NAMES)
-def test_after_any_faults_all_nodes_know_who_listens(steps, kind, channel):
+def test_after_any_faults_all_nodes_know_the_subscribers(steps, kind, channel):
     net = Net("x", "y", "z")
     listeners = [net.nodes["xyz"[place % 3]].connect() for place in range(6)]
     for action, *details in steps:
@@ -202,7 +202,7 @@ def test_after_any_faults_all_nodes_know_who_listens(steps, kind, channel):
 
 
 @pytest.mark.parametrize("meanwhile", ["a new link", "another one leaves"])
-def test_a_subscription_that_waits_is_not_unsaid(meanwhile):
+def test_an_unconfirmed_subscription_is_not_retracted(meanwhile):
     async def play():
         net = Net("a", "b", "c")
         net.silent.add("c")
@@ -237,7 +237,7 @@ def test_order_is_kept():
     assert [message[2] for message in listener.got] == [b"%d" % number for number in range(100)]
 
 
-def test_what_a_full_link_did_not_take_is_told_later():
+def test_updates_dropped_by_a_full_link_are_resent():
     net = Net("a", "b")
     listener = net.nodes["b"].connect()
     net.full = True
@@ -249,7 +249,7 @@ def test_what_a_full_link_did_not_take_is_told_later():
     assert net.nodes["a"].pubsub.publish(CHANNEL, b"c", b"2") == 1
 
 
-def test_nonsense_ends_the_link():
+def test_a_malformed_message_is_a_protocol_error():
     with pytest.raises(ProtocolError):
         Net("a", "b").nodes["a"].pubsub.others.on_message("b", CHANNELS_MARK + b"\xc1")
 
@@ -297,7 +297,7 @@ def test_a_direct_message_waits_for_its_publishers_transaction(lagging):
     assert got() == [b"of another client", b"1a", b"1b", b"after 1", b"2", b"after 2"]
 
 
-def test_a_node_that_stays_behind_delivers_held_messages_in_the_end(lagging):
+def test_a_node_that_stays_behind_eventually_delivers_held_messages(lagging):
     net, publish, got = lagging
     publish(b"x", 1)
     publish(b"y", 2)

@@ -1,4 +1,4 @@
-"""Reads of all senders share a barrier: who waits for which, and what each of them gets."""
+"""Batched reads: which reads share a barrier, and what each of them returns."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Connection:
 
 
 class World:
-    """A reader, a state, and barriers that the test opens."""
+    """A reader and a state machine, with barriers that the test completes."""
 
     def __init__(self):
         self.machine = StateMachine()
@@ -98,7 +98,7 @@ class World:
         return self.machine.apply(self.machine.index + 1, entry)[0]
 
     def tick(self, at_ms):
-        """The entry that was asked for, with the leader's stamp."""
+        """Apply the requested tick entry, with the given leader timestamp."""
         asked, self.ticks[:] = list(self.ticks), []
         [index] = self.machine.apply(self.machine.index + 1, header(START_MS + at_ms) + encode_group(tick_group()))
         for done in asked:
@@ -118,7 +118,7 @@ class World:
             work()
 
     def read_alone(self, *asked):
-        """Single commands of connections to one database, as they are taken from their sockets."""
+        """Queue an unpipelined batch of (connection, command) pairs on one database, as the batch reader would."""
         connections, commands = zip(*asked, strict=True)
         lane = self.reader.lane(connections[0].database, 2)
         rows = [encode_commands([argv]) for argv in commands]
@@ -126,7 +126,7 @@ class World:
         self.reader.add_singles(Singles((lane, [one.seat for one in connections], rows, False, dict(counts))))
 
 
-def test_one_barrier_serves_all_of_one_turn_and_nothing_is_read_before_it():
+def test_one_barrier_serves_a_loop_iteration_and_nothing_is_read_before_it():
     world = World()
     world.write([b"SET", b"k", b"old"])
     first, second, alone = Asked([b"GET", b"k"], [b"GET", b"none"]), Asked([b"STRLEN", b"k"]), Connection()
@@ -146,7 +146,7 @@ def test_one_barrier_serves_all_of_one_turn_and_nothing_is_read_before_it():
     assert world.counted == [("tickets", 2, 7.0), ("singles", 1, 7.0)]
 
 
-def test_a_read_of_a_later_turn_never_shares_an_earlier_barrier():
+def test_a_later_read_never_shares_an_earlier_barrier():
     world = World()
     first, second = Asked([b"GET", b"k"]), Asked([b"GET", b"k"])
     world.reader.add(first)
@@ -162,7 +162,7 @@ def test_a_read_of_a_later_turn_never_shares_an_earlier_barrier():
     assert second.got == [[b"v"]]
 
 
-def test_an_error_of_the_barrier_reaches_everybody():
+def test_a_barrier_error_fails_every_read():
     world = World()
     world.write([b"SET", b"k", b"v"])
     ticket, alone = Asked([b"GET", b"k"], [b"GET", b"k"]), Connection()
@@ -203,7 +203,7 @@ def test_each_reads_its_own_database_at_the_leaders_time():
     assert world.counted == [("tickets", 1, 7.0), ("singles", 1, 7.0), ("tickets", 1, 7.0), ("singles", 1, 7.0)]
 
 
-def test_a_command_that_fails_is_answered_and_the_next_runs():
+def test_a_failing_command_gets_an_error_and_the_next_runs():
     world = World()
     world.write([b"LPUSH", b"list", b"x"], [b"SET", b"k", b"v"])
     ticket, alone = Asked([b"GET", b"list"], [b"GET", b"k"]), [Connection(), Connection()]
@@ -218,7 +218,7 @@ def test_a_command_that_fails_is_answered_and_the_next_runs():
     assert alone[1].got == [b"$1\r\nv\r\n"]
 
 
-def test_reads_alone_need_no_ticket_to_be_served():
+def test_unpipelined_reads_are_served_without_a_pending_request():
     world = World()
     one, other = Connection(), Connection()
     world.read_alone((one, [b"GET", b"k"]))
@@ -231,9 +231,9 @@ def test_reads_alone_need_no_ticket_to_be_served():
     assert (world.hits, world.misses) == (1, 1)
 
 
-# ------------------------------------------------------------------ time that a reply shows is in the log
-def test_a_key_is_not_seen_gone_before_a_write_that_keeps_it():
-    """The write got its stamp before the deadline, and arrives after a read that was sent after it."""
+# ------------------------------------------------------------------ time revealed by a reply is in the log
+def test_a_key_is_not_seen_as_expired_before_a_write_that_persists_it():
+    """The write is timestamped before the deadline, but is applied after a read that was sent after the deadline."""
     world = World()
     world.write([b"SET", b"k", b"v", b"PX", b"100"])
     early, late = Asked([b"GET", b"k"]), Asked([b"GET", b"k"])
@@ -263,7 +263,7 @@ def test_reads_that_meet_no_deadline_wait_for_no_entry():
     assert not world.ticks
 
 
-def test_whatever_shows_that_a_key_is_gone_waits_for_the_log():
+def test_any_read_that_reveals_an_expiry_waits_for_the_log():
     """KEYS, SCAN and the like find keys in ways of their own."""
     asked = [b"GET k", b"MGET x k", b"EXISTS k", b"TTL k", b"PEXPIRETIME k", b"TYPE k", b"KEYS *", b"SCAN 0", b"RANDOMKEY",
              b"STRLEN k", b"LLEN k", b"CLUSTER COUNTKEYSINSLOT 7629"]  # fmt: skip
@@ -281,7 +281,7 @@ def test_whatever_shows_that_a_key_is_gone_waits_for_the_log():
         assert ticket.got == once.got, line
 
 
-def test_many_reads_at_once_are_told_apart():
+def test_only_the_expiring_read_of_a_batch_is_deferred():
     world = World()
     world.write([b"SET", b"due", b"v", b"PX", b"100"], [b"SET", b"k", b"v"])
     connections = [Connection() for _ in range(6)]
@@ -293,8 +293,8 @@ def test_many_reads_at_once_are_told_apart():
     assert connections[2].got == [b"$-1\r\n"]
 
 
-def test_a_connections_replies_never_go_back_behind_one_that_waits():
-    """The second read was sent after the first, and must not be of an earlier state."""
+def test_reads_after_a_deferred_read_on_the_same_connection_are_deferred():
+    """A later read on a connection must not see an older state than an earlier read."""
     world = World()
     world.write([b"SET", b"due", b"v", b"PX", b"100"], [b"SET", b"k", b"old"])
     first, second, third = Asked([b"GET", b"due"], [b"GET", b"k"]), Asked([b"GET", b"k"]), Asked([b"GET", b"k"])
@@ -310,7 +310,7 @@ def test_a_connections_replies_never_go_back_behind_one_that_waits():
     assert second.got == third.got == [[b"new"]]
 
 
-def test_where_no_entry_can_be_ordered_a_key_that_is_due_is_still_there():
+def test_a_due_key_stays_visible_when_no_tick_can_be_committed():
     world = World()
     world.write([b"SET", b"k", b"v", b"PX", b"100"])
     ticket = Asked([b"GET", b"k"])
@@ -334,7 +334,7 @@ def test_a_follower_waits_until_it_has_the_entry_itself():
     assert ticket.got == [[None]]
 
 
-def test_a_read_without_a_barrier_shows_no_moment_that_the_log_has_not_passed():
+def test_a_read_without_a_barrier_reveals_no_time_beyond_the_log():
     world = World()
     world.write([b"SET", b"k", b"v", b"PX", b"100"], [b"SET", b"longer", b"v", b"PX", b"1000"])
     world.ask(Asked([b"GET", b"none"]))

@@ -1,4 +1,4 @@
-"""Which way a command takes: classes of pipelines, redirection to the leader, CLIENT PAUSE."""
+"""Command routing: pipeline classification, redirection to the leader, and CLIENT PAUSE."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ READ, WRITE, EACH = 1, 2, 0
 
 
 class Router(Routing):
-    """Its node is another one that leads nobody; what is asked of it stands in attributes."""
+    """The routing of a follower, with fake dependencies exposed as attributes."""
 
     def __init__(self, redirect="forward"):
         self.raft = SimpleNamespace(is_leader=False, leader_id="n2")
@@ -58,7 +58,7 @@ class Connection:
         ({b""}, EACH),
     ],
 )
-def test_a_pipeline_is_as_harmless_as_its_worst_command(names, kind):
+def test_a_pipeline_is_classified_by_its_most_demanding_command(names, kind):
     assert Router().classify(names) == kind
 
 
@@ -92,7 +92,7 @@ def test_what_is_not_redirected():
     assert moved(Router("forward"), b"SET", b"k", b"v") is None
     router = Router("moved")
     assert moved(router, b"DBSIZE") is None
-    router.addresses.clear()  # the leader has not said yet where its clients find it
+    router.addresses.clear()  # the leader has not announced its client address yet
     assert moved(router, b"SET", b"k", b"v") is None
     router = Router("moved")
     router.raft.leader_id = ""
@@ -102,14 +102,14 @@ def test_what_is_not_redirected():
     assert moved(router, b"SET", b"k", b"v") is None
 
 
-def test_who_reads_what_is_here_is_not_redirected_and_who_writes_is():
+def test_local_reads_are_not_redirected_but_writes_are():
     router = Router("moved")
     assert moved(router, b"GET", b"k") is not None
     assert moved(router, b"GET", b"k", consistency=LOCAL) is None
     assert moved(router, b"SET", b"k", b"v", consistency=LOCAL) is not None
 
 
-def test_pipelines_take_the_detour_while_commands_are_redirected():
+def test_the_fast_path_is_off_while_commands_are_redirected():
     router = Router("moved")
     assert router.detour
     router.raft.is_leader = True
@@ -126,7 +126,7 @@ def holds(router, connection, *argv):
     return router.holds(lookup(list(argv)), connection.resume)
 
 
-def test_a_pause_holds_everything_but_client_until_its_time_and_no_longer():
+def test_a_pause_holds_all_but_client_commands_until_it_expires():
     router, held, other = Router(), Connection(), Connection()
     assert not holds(router, held, b"GET", b"k")
     router.pause_clients(101.0, writes_only=False)
@@ -154,7 +154,7 @@ def test_a_pause_of_writes_lets_reads_pass_and_holds_transactions():
     assert holds(router, connection, b"EXEC")
 
 
-def test_an_end_before_its_time_lets_everybody_go():
+def test_unpause_resumes_all_connections():
     router, held = Router(), Connection()
     router.pause_clients(200.0, writes_only=False)
     assert holds(router, held, b"GET", b"k")
@@ -164,7 +164,7 @@ def test_an_end_before_its_time_lets_everybody_go():
     assert not holds(router, held, b"GET", b"k")
 
 
-def test_a_longer_pause_keeps_those_that_wait_waiting():
+def test_extending_a_pause_keeps_connections_paused():
     router, held = Router(), Connection()
     router.pause_clients(101.0, writes_only=False)
     assert holds(router, held, b"GET", b"k")
@@ -175,14 +175,14 @@ def test_a_longer_pause_keeps_those_that_wait_waiting():
     assert held.resumed == 1
 
 
-def test_the_end_of_a_pause_leaves_the_detour_of_redirection():
+def test_the_fast_path_stays_off_for_redirection_after_a_pause():
     router = Router("moved")
     router.pause_clients(101.0, writes_only=False)
     router.release_paused(101.0)
     assert router.detour
 
 
-def test_while_a_member_is_full_each_command_is_looked_at_and_what_takes_space_is_refused():
+def test_commands_that_need_space_are_rejected_while_a_member_is_full():
     router = Router()
     commands = {
         name: lookup([name, *([b"1"] * count)]) for name, count in ((b"SET", 2), (b"DEL", 1), (b"GET", 1), (b"PING", 0))
@@ -195,7 +195,7 @@ def test_while_a_member_is_full_each_command_is_looked_at_and_what_takes_space_i
     assert [router.refusal(one) is not None for one in commands.values()] == [True, False, False, False]
     first, second = router.refusal(*commands.values()), router.refusal(commands[b"SET"])
     assert first.code == "NOSPACE"
-    assert first is not second, "what is raised keeps the frames that it passed"
+    assert first is not second, "a reused exception would accumulate tracebacks"
     router.machine.alarms.clear("n2", NOSPACE)
     router.machine._note_alarms()
     router.decide()

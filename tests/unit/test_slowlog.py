@@ -30,13 +30,13 @@ def test_newest_first_and_bounded() -> None:
     assert len(log) == 3
 
 
-def test_an_entry_says_who_when_and_what() -> None:
+def test_an_entry_has_client_time_and_command() -> None:
     log = Slowlog(max_len=1, threshold_us=0)
     noted(log, 7)
     assert log.get() == [SlowEntry(0, 1_700_000_000, 7, (b"GET", b"k"), "127.0.0.1:5", "me")]
 
 
-def test_ids_go_on_after_a_reset() -> None:
+def test_ids_continue_after_a_reset() -> None:
     log = Slowlog(max_len=3, threshold_us=0)
     noted(log, 1)
     log.reset()

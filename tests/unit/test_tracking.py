@@ -1,4 +1,4 @@
-"""Whoever keeps what he has read never keeps what is wrong for longer than a message takes."""
+"""A client-side cache is never stale for longer than an invalidation message takes to arrive."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkv.server.tracking import TOLD_MAX, Tracking
 
 
 class World:
-    """A state, and clients of one node that keep what they read."""
+    """A keyspace and the caching clients of one node."""
 
     def __init__(self, clients=2):
         self.values, self.soon, self.registry = {}, [], ClientRegistry()
@@ -47,7 +47,7 @@ class World:
         self.tracking.changed(0, key)
 
     def turn(self):
-        """The end of a turn of the event loop."""
+        """Finish an event loop iteration."""
         soon, self.soon[:] = list(self.soon), []
         for function in soon:
             function()
@@ -79,7 +79,7 @@ def test_nothing_stale_is_kept(steps):
         assert all(world.values.get(key) == value for key, value in one.cache.items())
 
 
-def test_who_would_have_to_forget_very_much_forgets_all():
+def test_too_many_invalidations_become_a_full_flush():
     world = World(clients=0)
     one = world.connect(broadcast=True)
     for number in range(TOLD_MAX + 1):
@@ -88,7 +88,7 @@ def test_who_would_have_to_forget_very_much_forgets_all():
     assert one.told == [None]
 
 
-def test_who_has_gone_is_told_nothing_and_who_was_told_not_again():
+def test_a_key_is_invalidated_once_and_only_for_tracking_clients():
     world = World()
     stays, leaves = world.clients
     for one in world.clients:

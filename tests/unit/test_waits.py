@@ -1,4 +1,4 @@
-"""A node's waiting clients, and what a leader tells them: who is asked, and when something goes back."""
+"""Blocked clients and reply dispatch: when requests are resubmitted, and when elements are put back."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from raftkv.server.waits import WAITS_MARK, Teller, Waiters, WaitingClients, Wis
 from raftkv.server.waits.teller import ANSWER_BYTES_MAX, Message
 
 ANSWER = (b"*2\r\n$1\r\nq\r\n$1\r\na\r\n",) * 2
-NOBODY = NoLeaderError("nobody leads")
-NOBODY_KNOWS = UnknownOutcomeError("nobody knows")
+NOBODY = NoLeaderError("no leader")
+NOBODY_KNOWS = UnknownOutcomeError("unknown outcome")
 
 
 class Node:
-    """Orders wait until somebody answers them."""
+    """A node whose submitted groups stay pending until the test settles them."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -59,7 +59,7 @@ class Node:
         )
 
     def settle(self, result=1, error=None) -> str:
-        """Answer the oldest order."""
+        """Complete the oldest submitted group and return its text."""
         text, done = self.orders.pop(0)
         done(result, error)
         return text
@@ -70,7 +70,7 @@ def node() -> Node:
     return Node()
 
 
-def test_only_what_certainly_was_not_done_is_an_error(node: Node) -> None:
+def test_only_a_definite_failure_reaches_the_client(node: Node) -> None:
     node.wait(1)
     node.settle(None, NOBODY)
     assert node.got == {1: [NOBODY]}
@@ -84,17 +84,17 @@ def test_only_what_certainly_was_not_done_is_an_error(node: Node) -> None:
     assert node.got == {1: [NOBODY, ANSWER]}
 
 
-def test_an_answer_counts_once_and_before_its_question_is_known_to_be_ordered(node: Node) -> None:
+def test_a_reply_is_delivered_once_even_before_its_submission_is_confirmed(node: Node) -> None:
     node.wait(1)
     node.waiters.answered(1, 1, ANSWER)
     node.waiters.answered(1, 1, ANSWER)
-    node.wait(1)  # goes out when it is known what became of the first
+    node.wait(1)  # submitted once the outcome of the first is known
     assert [node.settle(), node.settle()] == ["ASK n1/a 1 1 0 | BLPOP q 0", "ASK n1/a 1 2 0 | BLPOP q 0"]
     assert node.got == {1: [ANSWER]}
     assert not node.orders
 
 
-def test_who_hangs_up_is_forgotten_after_its_question(node: Node) -> None:
+def test_a_disconnected_client_is_released_after_its_submission(node: Node) -> None:
     node.wait(1)
     node.waiters.leave(1)
     assert len(node.orders) == 1
@@ -106,17 +106,17 @@ def test_who_hangs_up_is_forgotten_after_its_question(node: Node) -> None:
     assert not node.orders
 
 
-def test_an_answer_for_nobody_goes_back(node: Node) -> None:
+def test_an_unwanted_reply_is_put_back(node: Node) -> None:
     node.wait(1, is_there=False)
     node.settle()
     node.waiters.answered(1, 1, ANSWER)
     assert node.settle() == "LEAVE n1/a 1 0"
-    node.waiters.answered(9, 4, ANSWER)  # of a question that arrived late, and twice
+    node.waiters.answered(9, 4, ANSWER)  # for a delayed duplicate request
     assert node.settle() == "LEAVE n1/a 9 0"
     assert node.got == {}
 
 
-def test_a_client_is_not_kept_waiting_because_nobody_leads(node: Node) -> None:
+def test_a_timeout_fires_even_without_a_leader(node: Node) -> None:
     node.wait(1, 1000)
     assert node.settle() == "ASK n1/a 1 1 1000 | BLPOP q 0"
     node.run(0.999)
@@ -127,12 +127,12 @@ def test_a_client_is_not_kept_waiting_because_nobody_leads(node: Node) -> None:
     assert node.settle(None, NOBODY).startswith("ASK n1/a 1 1 1 |")
     node.run(5.0)
     assert node.got == {1: [(b"*-1\r\n", b"_\r\n")]}
-    node.wait(1)  # at another place: what it gets at the first one goes back
+    node.wait(1)  # uses a new slot; any element for the old slot is put back
     assert [text for text, _ in node.orders] == ["LEAVE n1/a 1 0", "ASK n1/a 2 1 0 | BLPOP q 0"]
 
 
 @pytest.mark.parametrize("outcomes", [[], [NOBODY_KNOWS], [NOBODY_KNOWS, NOBODY], [NOBODY_KNOWS, None]])
-def test_patience_ends_whatever_became_of_the_question(node: Node, outcomes: list) -> None:
+def test_a_timeout_fires_whatever_the_outcome_of_the_submission(node: Node, outcomes: list) -> None:
     node.wait(1, 1000)
     for error in outcomes:
         node.settle(None, error)
@@ -143,7 +143,7 @@ def test_patience_ends_whatever_became_of_the_question(node: Node, outcomes: lis
 
 
 @pytest.mark.parametrize("first", [None, NOBODY_KNOWS])
-def test_what_may_be_in_the_log_is_not_refused_in_an_election(node: Node, first) -> None:
+def test_a_request_that_may_be_logged_is_not_failed_during_an_election(node: Node, first) -> None:
     node.wait(1)
     node.waiters.step(1)
     node.settle(None, first)
@@ -152,8 +152,8 @@ def test_what_may_be_in_the_log_is_not_refused_in_an_election(node: Node, first)
     assert node.got == {1: [ANSWER]}
 
 
-def test_a_connection_hears_again_that_it_waits(node: Node) -> None:
-    """One that has ended then orders its answer, and that order may be lost with a leader."""
+def test_on_blocked_is_called_again_after_a_resubmission(node: Node) -> None:
+    """A half-closed connection reacts by submitting an unblock, which may be lost with a leader."""
     node.wait(1)
     node.settle()
     node.waiters.step(1)
@@ -161,7 +161,7 @@ def test_a_connection_hears_again_that_it_waits(node: Node) -> None:
     assert node.blocked == [1, 1]
 
 
-def test_what_a_client_got_before_it_hung_up_does_not_go_back(node: Node) -> None:
+def test_an_element_received_before_a_disconnect_is_not_put_back(node: Node) -> None:
     node.wait(1)
     node.waiters.answered(1, 1, ANSWER)
     node.waiters.leave(1)
@@ -170,7 +170,7 @@ def test_what_a_client_got_before_it_hung_up_does_not_go_back(node: Node) -> Non
     assert [text for text, _ in node.orders] == ["LEAVE n1/a 1 1"]
 
 
-def test_the_state_forgets_who_does_something_else(node: Node) -> None:
+def test_an_idle_slot_is_released(node: Node) -> None:
     node.wait(1)
     node.wait(2)
     node.settle()
@@ -184,7 +184,7 @@ def test_the_state_forgets_who_does_something_else(node: Node) -> None:
 
 # ---------------------------------------------------------------- the leader
 class Leader:
-    """A state machine, and the leadership of its node n1."""
+    """A state machine and a fake leadership view for its node, n1."""
 
     term = 3
     leads = has_caught_up = True
@@ -224,7 +224,7 @@ class Leader:
         self.apply(Group(PLAIN, 0, 1, encode_commands([text.encode().split()])))
 
     def step(self) -> list[str]:
-        """What the leader proposes, done."""
+        """Run the dispatcher's periodic step, apply what it proposes, and return those commands."""
         self.teller.step()
         found = []
         while self.proposed:
@@ -240,7 +240,7 @@ class Leader:
 
 @pytest.fixture
 def leader() -> Leader:
-    """A client of n2 waits; entry 5 is next."""
+    """A leader with one blocked client on n2. The next entry is 5."""
     found = Leader()
     found.teller.met(b"n2/b")
     for _ in range(3):
@@ -249,7 +249,7 @@ def leader() -> Leader:
     return found
 
 
-def test_what_a_node_was_told_goes_back_only_when_it_has_ended(leader: Leader) -> None:
+def test_a_sent_reply_is_put_back_only_when_the_origin_has_ended(leader: Leader) -> None:
     leader.do("RPUSH q a")
     assert len(leader.sent) == 1
     leader.standings[b"n2/b"] = "silent"
@@ -259,7 +259,7 @@ def test_what_a_node_was_told_goes_back_only_when_it_has_ended(leader: Leader) -
     assert leader.elements() == [b"a"]
 
 
-def test_what_a_node_has_said_that_it_gives_is_given(leader: Leader) -> None:
+def test_an_announced_delivery_is_not_put_back(leader: Leader) -> None:
     leader.do("RPUSH q a")
     home = Leader()
     home.node.waiters.home = b"n2/b"
@@ -276,7 +276,7 @@ def test_what_a_node_has_said_that_it_gives_is_given(leader: Leader) -> None:
     assert leader.teller._given == {}
 
 
-def test_a_leader_says_what_it_gives_to_its_own_clients(leader: Leader) -> None:
+def test_a_leader_announces_deliveries_to_its_own_clients(leader: Leader) -> None:
     leader.node.wait(1)
     leader.apply(asking(b"n1/a", 1, 1, 0, 0, [b"BLPOP", b"r", b"0"]))
     leader.do("RPUSH r a")
@@ -284,7 +284,7 @@ def test_a_leader_says_what_it_gives_to_its_own_clients(leader: Leader) -> None:
     assert leader.sent == []
 
 
-def test_a_silent_node_gets_nothing_any_more(leader: Leader) -> None:
+def test_a_silent_origin_is_sent_no_more_replies(leader: Leader) -> None:
     leader.standings[b"n2/b"] = "silent"
     leader.do("RPUSH q a")
     assert leader.sent == []
@@ -292,7 +292,7 @@ def test_a_silent_node_gets_nothing_any_more(leader: Leader) -> None:
     assert leader.elements() == [b"a"]
 
 
-def test_an_order_that_was_not_taken_is_given_again(leader: Leader) -> None:
+def test_a_rejected_cleanup_is_proposed_again(leader: Leader) -> None:
     leader.standings[b"n2/b"] = "silent"
     leader.do("RPUSH q a")
     _, done = leader.proposed.pop()
@@ -302,17 +302,17 @@ def test_an_order_that_was_not_taken_is_given_again(leader: Leader) -> None:
     assert leader.step() == ["GONE n2/b 1 1"]
 
 
-def test_a_large_answer_is_taken_from_the_log(leader: Leader) -> None:
+def test_a_large_reply_is_taken_from_the_log(leader: Leader) -> None:
     leader.do("RPUSH q " + "x" * (ANSWER_BYTES_MAX + 1))
     assert len(leader.sent[0]) < 100
 
 
-def test_what_was_given_before_a_node_was_met_is_not_given_again(leader: Leader) -> None:
+def test_a_delivery_from_before_a_reconnect_is_not_put_back(leader: Leader) -> None:
     home = Leader()
     home.node.waiters.home = b"n2/b"
     home.node.wait(1)
     home.teller.greet("n1")
-    assert home.sent == []  # an older version knows no such message, and nobody has waited yet
+    assert home.sent == []  # older versions do not know this message, and no client has blocked yet
     leader.do("RPUSH q a")
     home.teller.on_message(leader.sent[0])
     home.teller.greet("n1")
@@ -322,7 +322,7 @@ def test_what_was_given_before_a_node_was_met_is_not_given_again(leader: Leader)
     assert leader.elements() == []
 
 
-def test_a_leader_that_has_just_started_is_told_what_others_have_heard(leader: Leader) -> None:
+def test_a_restarted_leader_learns_deliveries_from_its_peers(leader: Leader) -> None:
     leader.began = 9
     leader.teller._heard_since.clear()
     leader.apply(asking(b"n2/b", 2, 1, 0, 0, [b"BLPOP", b"q", b"0"]))
@@ -339,7 +339,7 @@ def test_a_leader_that_has_just_started_is_told_what_others_have_heard(leader: L
 
 
 @pytest.mark.parametrize(("began", "left"), [(3, [b"a"]), (9, [])])
-def test_of_a_node_that_was_never_met_only_what_nobody_told_goes_back(
+def test_only_unsent_replies_are_put_back_for_an_origin_that_never_connected(
     leader: Leader, began: int, left: list[bytes]
 ) -> None:
     leader.began = began
@@ -350,18 +350,18 @@ def test_of_a_node_that_was_never_met_only_what_nobody_told_goes_back(
     assert leader.elements() == left
 
 
-def test_a_new_leader_takes_nothing_back_that_it_has_yet_to_apply(leader: Leader) -> None:
+def test_a_new_leader_puts_nothing_back_until_it_has_caught_up(leader: Leader) -> None:
     leader.began, leader.has_caught_up = 5, False
     leader.teller._heard_since.clear()
     leader.standings[b"n2/b"] = "over"
     leader.teller.step()
-    leader.do("RPUSH q a")  # the last leader has told it
+    leader.do("RPUSH q a")  # the previous leader has sent this reply
     leader.has_caught_up = True
     assert leader.step() == ["OVER n2/b 5"]
     assert leader.elements() == []
 
 
-def test_old_hearsay_does_not_replace_what_a_node_has_said_since(leader: Leader) -> None:
+def test_a_stale_relayed_announcement_does_not_replace_a_newer_one(leader: Leader) -> None:
     leader.do("RPUSH q a b")
     leader.apply(asking(b"n2/b", 1, 2, 0, 0, [b"BLPOP", b"q", b"0"]))
     for said in (Message(b"n2/b", given=[(1, 2, 6)]), Message(b"n2/b", given=[(1, 1, 5)], is_hearsay=True)):
@@ -372,7 +372,7 @@ def test_old_hearsay_does_not_replace_what_a_node_has_said_since(leader: Leader)
 
 
 @pytest.mark.parametrize("both_ways", [False, True])
-def test_a_node_is_met_only_when_its_greeting_can_arrive(both_ways: bool) -> None:
+def test_an_origin_is_tracked_only_when_its_announcements_can_arrive(both_ways: bool) -> None:
     service = mock.Mock()
     service._raft.links.info = {"n2": mock.Mock(boot_id="b")}
     service._raft.links.both_ways.return_value = both_ways
@@ -380,15 +380,15 @@ def test_a_node_is_met_only_when_its_greeting_can_arrive(both_ways: bool) -> Non
     assert service.teller.met.called is both_ways
 
 
-def test_answers_of_another_term_are_not_told(leader: Leader) -> None:
+def test_replies_from_another_term_are_not_sent(leader: Leader) -> None:
     leader.began = 9
     leader.do("RPUSH q a")
     assert leader.sent == []
     leader.standings[b"n2/b"] = "silent"
-    assert leader.step() == []  # the last leader may have told it
+    assert leader.step() == []  # the previous leader may have sent the reply
 
 
-def test_what_was_not_told_in_one_term_is_not_in_the_next(leader: Leader) -> None:
+def test_unsent_replies_are_dropped_in_the_next_term(leader: Leader) -> None:
     take_turn = leader.teller._take_turn
     leader.teller._take_turn = lambda: None
     leader.do("RPUSH q a")
@@ -397,12 +397,12 @@ def test_what_was_not_told_in_one_term_is_not_in_the_next(leader: Leader) -> Non
     assert leader.sent == []
 
 
-def test_strange_messages_are_refused(leader: Leader) -> None:
-    with pytest.raises(ProtocolError, match="waiting clients"):
+def test_malformed_messages_are_rejected(leader: Leader) -> None:
+    with pytest.raises(ProtocolError, match="blocked clients"):
         leader.teller.on_message(WAITS_MARK + b"\x91\x01")
 
 
-def test_who_waits_is_asked_for_again_in_another_term(node: Node) -> None:
+def test_blocked_requests_are_resubmitted_in_a_new_term(node: Node) -> None:
     node.wait(1)
     node.settle()
     node.waiters.step(0)
