@@ -127,7 +127,7 @@ def test_a_refused_pattern_subscribes_to_nothing_at_any_node(leader, follower):
 
 # ---------------------------------------------------------------- connections
 def test_accepting_a_connection(leader):
-    with leader.bug("connection", "server.access.guard:Guard.welcome"), Wire(leader.cluster.ports[leader.place]) as new:
+    with leader.bug("connection", "server.access.access_control:AccessControl.init_client"), Wire(leader.cluster.ports[leader.place]) as new:
         assert new.is_closed()
 
 
@@ -141,7 +141,7 @@ def test_parsing_one_socket_of_a_batch(leader):
 
 def test_reading_the_sockets_of_a_batch(leader):
     bad, idle = leader.connect(), leader.connect()
-    with leader.bug("connection", "server.connections.batch_reader:take"):
+    with leader.bug("connection", "server.connections.batch_reader:read_sockets"):
         bad.send(resp("GET", "good"))
         assert bad.is_closed()
         assert idle.do("GET", "good") == VALUE
@@ -227,19 +227,19 @@ def test_one_read_of_an_unpipelined_batch(leader):
 @needs_singles
 def test_unpipelined_reads_fall_back_to_the_general_path(leader):
     client = leader.connect()
-    with leader.bug("read", "machine.runner:Runner.answer_each"):
+    with leader.bug("read", "machine.runner:Runner.run_unpipelined"):
         assert client.do("GET", "good") == VALUE
 
 
 @needs_singles
 def test_writing_the_replies_of_unpipelined_reads(leader):
     client = leader.connect()
-    with leader.bug("reply", "fast:answer"):
+    with leader.bug("reply", "fast:write_replies"):
         client.send(resp("GET", "good"))
         assert client.is_closed()
 
 
-@pytest.mark.parametrize("target", ["machine.machine:StateMachine.reading", "server.reads.gates:Gates._at_least"])
+@pytest.mark.parametrize("target", ["machine.machine:StateMachine.read_context", "server.reads.gates:Gates._at_least"])
 def test_a_whole_round_of_reads(leader, target):
     clients = [leader.connect(("READ", "LOCAL")) for _ in range(2)]
     with leader.bug("read", target):
@@ -327,7 +327,7 @@ def test_a_message_that_apply_publishes(leader):
 def test_keyspace_notifications(leader, method):
     assert leader.admin.do("CONFIG", "SET", "notify-keyspace-events", "E$") == OK
     try:
-        with leader.bug("listener", f"machine.events:Events.{method}"):
+        with leader.bug("listener", f"machine.events:KeyspaceNotifier.{method}"):
             assert leader.admin.do("INCR", "n") == ("integer", 1)
         subscriber = leader.connect(("SUBSCRIBE", "__keyevent@0__:set"))
         assert leader.admin.do("SET", "next", "v") == OK
@@ -374,7 +374,7 @@ def watching(node, *words):
     return node.connect(("HELLO", 3), ("RAFT.WATCH", "PREFIX", "w", *words))
 
 
-@pytest.mark.parametrize("target", ["machine.changes:Changes._note", "server.watch.service:_changes_by_watcher"])
+@pytest.mark.parametrize("target", ["machine.changes:ChangeCollector._record", "server.watch.service:_changes_by_watcher"])
 def test_a_watch_that_misses_a_change_ends_before_the_gap(leader, target):
     watcher = watching(leader)
     with leader.bug("listener", target, "w2"):
@@ -416,7 +416,7 @@ def test_monitor(leader, words):
 def test_a_redis_replica_that_may_have_missed_a_change_is_disconnected(leader, method):
     replica = leader.connect()
     assert replica.do("PSYNC", "?", -1)[1].startswith("FULLRESYNC")
-    with leader.bug("listener", f"server.replicas.follower:Follower.{method}"):
+    with leader.bug("listener", f"server.redis_replicas.stream:ReplicaStream.{method}"):
         assert leader.admin.do("SET", "poison", "v") == OK
         assert b"poison" not in replica.rest()
 
@@ -424,7 +424,7 @@ def test_a_redis_replica_that_may_have_missed_a_change_is_disconnected(leader, m
 def test_a_client_whose_new_rights_could_not_be_set_is_closed(leader):
     assert leader.admin.do("ACL", "SETUSER", "app", "on", "nopass", "+@all", "~*") == OK
     client = leader.connect(("AUTH", "app", "any"))
-    with leader.bug("listener", "server.access.guard:_hold_to", "user='app'"):
+    with leader.bug("listener", "server.access.access_control:_apply_user", "user='app'"):
         assert leader.admin.do("ACL", "SETUSER", "app", "-get") == OK
         assert client.is_closed()
 
@@ -458,14 +458,14 @@ def test_a_callback_outside_every_boundary_leaves_no_client_waiting(leader):
 
 
 def test_http(leader):
-    with leader.bug("http", "server.http.app:_alarms"):
+    with leader.bug("http", "server.monitoring.app:_alarms"):
         answer = leader.http("GET /ready")
         assert (answer.status, b"internal error" in answer.body) == (500, True)
 
 
 @pytest.mark.parametrize(
     ("where", "target", "definite"),
-    [("http", "server.api.service:run", False), ("read", "machine.runner:Runner.answer_one", True)],
+    [("http", "server.http_api.service:run", False), ("read", "machine.runner:Runner.run_request", True)],
 )
 def test_the_data_api(leader, where, target, definite):
     with leader.bug(where, target):
@@ -482,7 +482,7 @@ def test_the_log_has_the_traceback_but_not_the_exceptions_message(leader):
     assert injected_bugs.SECRET not in log
 
 
-@pytest.mark.parametrize("target", ["consensus.reads:ReadIndex.barrier", "consensus.reads:ReadIndex.pump"])
+@pytest.mark.parametrize("target", ["consensus.reads.read_index:ReadIndex.barrier", "consensus.reads.read_index:ReadIndex.pump"])
 def test_an_exception_in_consensus_code_halts_the_node(make_cluster, target):
     """Covers consensus code called both by a client's request and by the event loop."""
     cluster = make_cluster(1, start=False)
