@@ -1,10 +1,11 @@
-"""A deterministic simulation of a whole group: production code, virtual time, one seed.
+"""A deterministic simulation of a whole cluster: production code, virtual time, one seed.
 
-What runs is what ships: :class:`raftkv.consensus.replica.Replica`, :class:`raftkv.machine.machine.StateMachine`,
-:class:`persistence.wal.Log` and :class:`persistence.snapshots.SnapshotStore`. What is simulated is what is outside:
-time, the network, the disk below :class:`persistence.files.Files`, the fork that writes a snapshot, crashes, clients.
+The simulator runs the production :class:`raftkv.consensus.replica.Replica`,
+:class:`raftkv.machine.machine.StateMachine`, :class:`persistence.wal.Log` and
+:class:`persistence.snapshots.SnapshotStore`. It simulates time, the network, the disk below
+:class:`persistence.files.Files`, the fork that writes snapshots, crashes and clients.
 
-Every choice comes from generators seeded by (seed, profile, number of nodes), every event from one queue that is
-ordered by (virtual time, order of creation), and nothing iterates in hash order, so the same seed gives the same trace,
-and the same trace hash, in any process. ``raftkv sim --help`` says how to run it.
+All randomness is seeded by (seed, profile, number of nodes), all events come from one queue ordered by (virtual time,
+creation order), and nothing iterates in hash order. A seed therefore produces the same trace and trace hash in any
+process. See ``raftkv sim --help`` for usage.
 """

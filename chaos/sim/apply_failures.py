@@ -1,7 +1,7 @@
-"""A command with a bug, and the fault that sends it.
+"""A deliberately buggy command, and the fault that sends it.
 
-``SIM.BUG key when how attempts member ...`` sets two keys. On the named members it fails ``when`` it is before, between
-or after those two writes, in the first ``attempts`` attempts (0: always). It exists only while a simulation runs.
+``SIM.BUG key when how attempts member ...`` sets two keys. On the named members it fails before, between or after the
+two writes (``when``), in the first ``attempts`` attempts (0: always). The command exists only during a simulation.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def buggy_command() -> Iterator[None]:
         with mock.patch.dict(TABLE, {NAME: replace(TABLE[b"APPEND"], name=NAME.decode(), function=run, arity=-5)}):
             yield
     finally:
-        Member.running = None  # or it would keep the whole run in memory
+        Member.running = None  # otherwise this reference keeps the whole run in memory
 
 
 def _failure(member: Member, how: str) -> BaseException:
@@ -74,7 +74,7 @@ class BuggyRequest:
     attempts: int = 0
     atomic: bool = False
     outcome: list[Any] = field(default_factory=list)
-    """Gets the replies or the error."""
+    """Receives the replies or the error."""
 
     def send(self, leader: Member) -> None:
         words = (self.when, self.how, str(self.attempts), *self.victims)
@@ -84,7 +84,7 @@ class BuggyRequest:
         leader.propose(group, lambda result, error: self.outcome.append(error or result))
 
     def check(self, member: Member) -> None:
-        """The state of ``member`` must agree with the answer, and hold no half of a command or transaction."""
+        """Check that the state of ``member`` matches the reply and contains no partial command or transaction."""
         keys = [self.key + suffix for suffix in (b":first", b":1", b":2", b":last")]
         found = member.look([b"MGET", *keys], member.machine.stamp_ms)
         whole, nothing, skipped = [b"1"] * 4, [None] * 4, [b"1", None, None, b"1"]
@@ -115,7 +115,7 @@ def bad_command(world: Scene, rng: Random) -> Harm | None:
         attempts=rng.choice((0, 0, 0, 1, 2)),
         atomic=rng.random() < 0.3,
     )
-    if rng.random() < 0.8:  # or the third abort would end the run's supply of failures
+    if rng.random() < 0.8:  # otherwise the third abort would quarantine the command for the rest of the run
         leader.propose(encode_group(clearing()), lambda _result, _error: None)
     request.send(leader)
     world.final_checks.append(request.check)

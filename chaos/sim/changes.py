@@ -1,7 +1,7 @@
-"""What an operator does to a simulated group in the middle of a storm. Beside the faults, and drawn like them.
+"""Operator actions, such as membership changes, that the nemesis picks at random like faults.
 
-Nodes of the group are lost only while it is whole otherwise (:meth:`chaos.sim.operator.Operator.steady_voters`): two
-disks lost at once would be data lost, and nobody's fault.
+A node is destroyed only while the cluster is otherwise healthy (:meth:`chaos.sim.operator.Operator.steady_voters`),
+because losing two disks at once would legitimately lose data.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from chaos.sim.scene import Scene
 
 
 def join(world: Scene, _rng: Random) -> Harm | None:
-    """A node is started and added; it is to become a voter."""
+    """Start a node and add it to the cluster, to be promoted once it has caught up."""
     member = world.operator.join()
     return Harm(f"{member.id} joins", (member.id,)) if member else None
 
 
 def learner(world: Scene, _rng: Random) -> Harm | None:
-    """A node is added that becomes a voter only when it is told to."""
+    """Add a learner that is not promoted automatically."""
     member = world.operator.join(promote=False)
     return Harm(f"{member.id} joins as a learner", (member.id,)) if member else None
 
 
 def remove(world: Scene, rng: Random) -> Harm | None:
-    """A member is removed, whoever it is; it learns of it or not, and is switched off later."""
+    """Remove a random voter, and shut it down later, whether or not it has learned of its removal."""
     voters = world.operator.steady_voters()
     if not voters:
         return None
@@ -37,7 +37,7 @@ def remove(world: Scene, rng: Random) -> Harm | None:
 
 
 def expel(world: Scene, rng: Random) -> Harm | None:
-    """A follower is removed while it is cut off, and comes back as if nothing had happened."""
+    """Remove a follower while it is partitioned, then heal the partition while it still considers itself a member."""
     voters, leader = world.operator.steady_voters(), world.leader()
     if not voters or leader is None or not world.network.whole:
         return None
@@ -53,7 +53,7 @@ def _retire_and_join(world: Scene, node: str) -> None:
 
 
 def replace(world: Scene, rng: Random) -> Harm | None:
-    """A node and its disk are lost, and another one takes its place."""
+    """Destroy a node and its disk, and replace it with a new node."""
     voters = world.operator.steady_voters()
     if not voters or not world.operator.reserve:
         return None
@@ -63,7 +63,7 @@ def replace(world: Scene, rng: Random) -> Harm | None:
 
 
 def wipe(world: Scene, rng: Random) -> Harm | None:
-    """A node loses its disk and comes back with an empty one under its old id; later it is removed and added again."""
+    """Restart a node with an empty disk under its old id. Later, remove it and add it again."""
     voters = world.operator.steady_voters()
     if not voters:
         return None
@@ -75,7 +75,7 @@ def wipe(world: Scene, rng: Random) -> Harm | None:
 
 
 def move(world: Scene, rng: Random) -> Harm | None:
-    """A node is started again at another address."""
+    """Restart a node at a different address."""
     member = world.members[rng.choice(world.ids)]
     if not member.up:
         return None
@@ -86,9 +86,7 @@ def move(world: Scene, rng: Random) -> Harm | None:
 
 
 def compact(world: Scene, rng: Random) -> Harm | None:
-    """COMPACT at a node, whoever it is: a snapshot, and the log is cut to it; sometimes before
-    that snapshot is there.
-    """
+    """Run COMPACT on a random node: take a snapshot and compact the log, sometimes before the snapshot is finished."""
     member = world.members[rng.choice(world.ids)]
     if not member.up or member.replica.core.halted:
         return None

@@ -1,8 +1,8 @@
-"""Clients of channels, at nodes that come and go: a publisher's messages arrive in their order, and at most once.
+"""The pub/sub workload: each publisher's messages must arrive in order and at most once.
 
-From the confirmation of a subscription on all of them arrive, unless the two nodes are cut off from each other about that
-time; who leads does not matter. In the end every node knows how many listen. Of what scripts publish the order is judged,
-and that it arrives once the faults are over.
+Once a subscription is confirmed, every message must arrive unless the two nodes were partitioned around that time,
+regardless of which node leads. At the end, all nodes must agree on the subscriber counts. Messages published by scripts
+are checked for order, and for delivery once the faults have ended.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ NAME: Final = b"news"
 NAMES: Final[dict[Kind, bytes]] = {CHANNEL: NAME, PATTERN: b"n*", SHARD: NAME}
 SCRIPT: Final = b"local said = 'script ' .. redis.call('INCR', 'said') redis.call('PUBLISH', 'news', said) return said"
 WAY_S: Final = 0.1
-"""A message arrives within so long, and nodes that have met know each other's subscriptions."""
+"""The time within which a message arrives and connected nodes learn each other's subscriptions."""
 PATIENCE_S: Final = 1.0
-"""So long a confirmation may take (docs/messages.md)."""
+"""The time limit for confirming a subscription (docs/messages.md)."""
 CAUGHT_UP_S: Final = 1.0
-"""Who has been back for so long applies entries, and gets no snapshot in their place."""
+"""A node that has been connected for this long applies entries instead of receiving a snapshot."""
 STAY_S: Final = (0.002, 0.3, 3.0)
-"""Mean lives of subscriptions: some end before they are confirmed."""
+"""Mean subscription lifetimes. The shortest makes some subscriptions end before they are confirmed."""
 LISTENERS_PER_PUBLISHER: Final = 3
 
 
 @dataclass(slots=True, eq=False)
 class Subscription:
-    """Of one connection."""
+    """One connection's subscription and the messages that it has received."""
 
     member: Member
     home: Home
@@ -49,7 +49,7 @@ class Subscription:
     is_confirmed: bool = False
     got: set[bytes] = field(default_factory=set)
     newest: dict[bytes, int] = field(default_factory=dict)
-    """By sender."""
+    """The highest message number received from each sender."""
 
     def take(self, data: bytes) -> None:
         pushes: Any = ReplyParser().feed(data)
@@ -63,7 +63,7 @@ class Subscription:
 
 
 class Channels:
-    """All subscriptions that their clients have not ended."""
+    """Tracks all open subscriptions and checks message delivery."""
 
     def __init__(self, world: Scene) -> None:
         self.world = world
@@ -72,23 +72,23 @@ class Channels:
         self.publishers = [Publisher(world, f"publisher-{number}", self) for number in range(world.profile.publishers)]
 
     def clients(self) -> list[Asking]:
-        """The publishers, and listeners for each."""
+        """Return the publishers and several listeners per publisher."""
         numbers = range(LISTENERS_PER_PUBLISHER * len(self.publishers))
         return [*self.publishers, *(Listener(self.world, f"listener-{number}", self) for number in numbers)]
 
     def audience(self, kind: Kind) -> list[Subscription]:
-        """Who is to get what is published now."""
+        """Return the subscriptions that must receive a message of this kind that is published now."""
         return [one for one in self.subscriptions if one.is_confirmed and (one.kind == SHARD) == (kind == SHARD)]
 
     def expect(self, message: bytes, source: str, audience: list[Subscription], since: float) -> None:
-        """They must have it, if they are still there and nothing has been in the way ``since``."""
+        """Check that ``audience`` got the message, excusing closed subscriptions and partitions after ``since``."""
         for one in audience:
             misses = message not in one.got and one in self.subscriptions and one.home.lives
             if misses and self.world.network.was_whole(source, one.member.id, since):
                 raise Violation("message lost", f"{message.decode()} of {source} did not arrive at {one.member.id}")
 
     def judge(self) -> None:
-        """In the end."""
+        """Check at the end of the run that every node reports the correct subscriber counts."""
         if not self.publishers:
             return
         self.world.scheduler.run_until(self.world.scheduler.now + WAY_S)
@@ -100,7 +100,7 @@ class Channels:
 
 
 class Publisher(Asking):
-    """Has a connection to every node, each of which is a sender of its own."""
+    """Publishes through random nodes. Its connection to each node counts as a separate sender."""
 
     def __init__(self, world: Scene, name: str, channels: Channels) -> None:
         super().__init__(world, name)
@@ -116,7 +116,7 @@ class Publisher(Asking):
         self.pause(0.05)
 
     def publish(self) -> None:
-        """A few messages at once."""
+        """Publish a burst of messages through one node."""
         member, scheduler = self.member(), self.world.scheduler
         if member is None:
             return
@@ -135,7 +135,7 @@ class Publisher(Asking):
 
 
 class Listener(Asking):
-    """Subscribes somewhere, stays for a while, and goes elsewhere."""
+    """Repeatedly subscribes on a random node for a random time."""
 
     def __init__(self, world: Scene, name: str, channels: Channels) -> None:
         super().__init__(world, name)
@@ -161,11 +161,11 @@ class Listener(Asking):
 
     def _confirmed(self, one: Subscription) -> None:
         one.is_confirmed = True
-        self.channels.publishers[0].publish()  # in the first moment of the promise
+        self.channels.publishers[0].publish()  # test the delivery guarantee from its first instant
 
     def _must_be_confirmed(self, one: Subscription) -> None:
         if not one.is_confirmed and one in self.channels.subscriptions:
-            raise Violation("no answer", f"{self.name} has subscribed at {one.member.id}, and got none in time")
+            raise Violation("no answer", f"{self.name} has subscribed at {one.member.id}, and got no confirmation in time")
 
     def _leave(self, one: Subscription, client: Client, task: _Task) -> None:
         if self.world.draining:
@@ -178,7 +178,7 @@ class Listener(Asking):
 
 
 class _Task:
-    """Awaits a reply in virtual time. It is as much of an event loop as a future needs."""
+    """Runs a coroutine in virtual time, implementing just enough of an event loop for its futures."""
 
     def __init__(self, member: Member, reply: object, done: Callable[[], None]) -> None:
         self._member = member

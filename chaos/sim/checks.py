@@ -1,4 +1,6 @@
-"""What must hold at every moment: Raft's own properties (figure 3 of the paper) and what they rest on."""
+"""Invariants checked after every simulation step: Raft's safety properties (paper, figure 3) and their
+preconditions.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ from chaos.sim.node import Node
 from raftkv.consensus.messages import AppendEntries, AppendReply, Message, RequestVote, Vote
 
 COMPARED_MAX: Final = 2000
-"""Newest committed entries that a new leader's log is compared with."""
+"""How many of the newest committed entries a new leader's log is compared with."""
 
 _looks: Final = attrgetter(
     "engine._SyncObj__raftCurrentTerm",
@@ -21,11 +23,11 @@ _looks: Final = attrgetter(
     "log.last_index",
     "halted",
 )
-"""All of a member's core that :meth:`Checks.after` judges, in one call: it is asked after every step."""
+"""Reads, in one call, all the core state that :meth:`InvariantChecker.after_step` checks, since it runs very often."""
 
 
 class Violation(BaseException):
-    """A property does not hold. Not an Exception: no handler of the code under test may swallow it."""
+    """An invariant violation. Derives from BaseException so that the code under test cannot swallow it."""
 
     def __init__(self, kind: str, text: str) -> None:
         self.kind = kind
@@ -34,10 +36,10 @@ class Violation(BaseException):
 
 
 class Checks:
-    """Sees every step of every node."""
+    """Observes every step of every node, and raises Violation when an invariant breaks."""
 
     def __init__(self, on_leader: Callable[[Node, int], None] = lambda _member, _term: None) -> None:
-        """``on_leader`` is told of each node that begins to lead, and its term."""
+        """``on_leader`` is called with each newly elected leader and its term."""
         self.on_leader = on_leader
         self.leaders: dict[int, str] = {}
         self.elections = 0
@@ -50,19 +52,19 @@ class Checks:
         self._leading: dict[str, int] = {}
         self._acknowledged: dict[str, tuple[int, int]] = {}
         self._voters: dict[str, tuple[str, ...]] = {}
-        """By whose majority each member counts."""
+        """Each member's voters as of its previous step."""
         self._found_good: dict[str, tuple[object, ...]] = {}
-        """How each member looked when nothing was wrong: as long as it looks the same, nothing is."""
+        """Each member's state when it last passed the checks. An unchanged state is not checked again."""
         self._committed_in: dict[int, int] = {}
-        """By term: the last entry that its leader committed."""
+        """The last index that each term's leader committed."""
         self.highest = 0
-        """The last entry that was applied anywhere."""
+        """The highest index applied on any node."""
         self.lives: dict[str, tuple[int, int]] = {}
-        """Of each node: its newest incarnation that recovered, and what was applied anywhere when it did."""
+        """For each node: its last incarnation that finished booting, and the highest applied index at that time."""
 
     # -- events
     def sent(self, member: Node, peer: str, message: Message) -> None:
-        """Before it leaves: votes once a term, entries that match."""
+        """Check an outgoing message: one vote per term, log matching, and durability before acknowledgement."""
         if isinstance(message, AppendEntries):
             for payload, index, term in message.entries:
                 self._match(member, index, term, payload)
@@ -96,7 +98,7 @@ class Checks:
             raise Violation("log matching", f"{member.id} sends another entry {index} of term {term} than was there")
 
     def applied(self, member: Node, index: int, entry: bytes) -> None:
-        """An entry is about to be applied."""
+        """Check an entry that is about to be applied."""
         term = member.log.term_at(index) or 0
         value = (term, zlib.crc32(entry))
         known = self._committed.setdefault(index, value)
@@ -110,7 +112,7 @@ class Checks:
         self.highest = max(self.highest, index)
 
     def booted(self, member: Node) -> None:
-        """A node recovered; what it knew of commits is not durable."""
+        """Reset the volatile state of a restarted node, whose commit index is not durable."""
         self._progress[member.key] = (0, 0)
         self._leading.pop(member.key, None)
         self._voters.pop(member.key, None)
@@ -118,7 +120,7 @@ class Checks:
         self.lives[member.key] = (member.incarnation, self.highest)
 
     def after(self, member: Node) -> None:
-        """After each step of a node."""
+        """Check the invariants after one step of a node."""
         core = member.replica.core
         looks = _looks(core)
         if looks == self._found_good.get(member.key):
@@ -126,7 +128,7 @@ class Checks:
         if core.halted:
             if not (member.disk_faulted or member.rotten or member.wiped or self._is_removed(member)):
                 raise Violation("halt", f"{member.id} stopped: {core.halted}")
-            self._found_good[member.key] = looks  # who knew that it is removed may restart, and not know it any more
+            self._found_good[member.key] = looks  # a removed node may restart and forget its removal
             return
         term = core.term
         if term < self._terms.get(member.key, 0):
@@ -148,7 +150,7 @@ class Checks:
 
     @staticmethod
     def _is_removed(member: Node) -> bool:
-        """Whether a committed configuration says so: then it has to stop."""
+        """Return whether a committed configuration has removed the node, in which case it must halt."""
         return any(
             member.disk_id in one.replica.membership.applied.removed
             for one in member.others.values()
@@ -168,10 +170,9 @@ class Checks:
             self._held_by_majority(member, now[0], term)
 
     def _held_by_majority(self, leader: Node, index: int, term: int) -> None:
-        """What a leader commits lies, synced, on a majority of its voters.
+        """Check that an entry that the leader committed is durable on a majority of its voters.
 
-        They are those of before this step, or of after it: a leader that has committed an entry may change them at
-        once.
+        The voters before or after this step both qualify, because a leader may change them right after a commit.
         """
         now = leader.replica.core.voters
         lacking = [self._lacking(leader, voters, index, term) for voters in (now, self._voters.get(leader.key, now))]
@@ -183,11 +184,11 @@ class Checks:
 
     @staticmethod
     def _lacking(leader: Node, voters: tuple[str, ...], index: int, term: int) -> list[str]:
-        """Who does not hold the entry, if that leaves no majority of these voters.
+        """Return the voters that lack the entry if the rest are not a majority, otherwise an empty list.
 
-        Who is down has the benefit of the doubt, and who has another disk than it acknowledged with.
+        A voter that is down, or whose disk has changed since it acknowledged, is assumed to hold the entry.
         """
-        # Of a voter that was damaged and is a learner since this step, the place before was another disk's.
+        # A voter that was readmitted as a learner in this step acknowledged with a different disk.
         known = {one.node_id: one.disk for one in leader.replica.membership.latest.members if one.voter}
         lacking = [
             one.id
@@ -208,11 +209,11 @@ class Checks:
         log = member.log
         if not member.replica.core.votes:
             raise Violation("leader without a vote", f"{member.id} leads term {term}")
-        # Of higher terms than it was committed in: a candidate may win late, when others have gone on (section 5.4.3).
+        # Only entries committed in earlier terms count: a candidate may win late, after later terms began (5.4.3).
         complete = max((index for committed, index in self._committed_in.items() if committed < term), default=0)
         if log.last_index < complete:
             raise Violation("leader completeness", f"{member.id} leads with {log.last_index} < {complete}")
-        # Behind a snapshot the log begins with a stand-in for the entry before the snapshot's last.
+        # After a snapshot, the log begins with a placeholder for the entry before the snapshot's last.
         for index in range(max(log.first_index + 1, complete - COMPARED_MAX), complete + 1):
             known = self._committed.get(index)
             if known is not None and log.term_at(index) != known[0]:

@@ -1,13 +1,13 @@
-"""Clients, and what they may demand: nothing acknowledged is lost, nothing happens twice, reads are linearizable.
+"""The basic workload: checks that no acknowledged write is lost or applied twice, and that reads are linearizable.
 
-Each client does one thing after the other. A *session* client repeats a write in doubt until it is answered; a *plain*
-one repeats only what certainly did not happen, and lets go of what is in doubt. Three kinds of keys make every
-observation a number that may only grow, so that linearizability of reads is a comparison: a register that one client
-sets to 1, 2, 3...; a list that one client appends to (its length); a counter that all session clients increment.
+Each client runs one operation at a time. A *session* client retries a write of unknown outcome until it gets a reply. A
+*plain* client retries only definite failures. Every observation is a monotonically increasing number, so checking
+linearizability is a simple comparison. There are three kinds of keys: a register that one client sets to 1, 2, 3...; a
+list that one client appends to (observed by length); and a counter that all session clients increment.
 
-Reads in a weaker mode are checked as exactly: a bounded one against what was known that long before,
-one with a token against what was known when the token was asked for, a local one against what was
-read at the same node in the same life.
+Weaker reads are checked just as precisely: a bounded read against what was known that long before, a token read against
+what was known when the token was requested, and a local read against earlier reads from the same incarnation of the
+node.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ TOKEN: Final = b"TOKEN"
 READS: Final = (b"GET", b"LLEN", TOKEN)
 BOUNDS_MS: Final = (5, 50, 300, 1000)
 LIST_MAX: Final = 100
-"""A writer goes on with the next list after so many elements."""
+"""A writer moves on to a new list after this many elements."""
 SCRIPT: Final = b"""
 local numbers, row = {}, {}
 for _, key in ipairs(redis.call('KEYS', '*')) do numbers[key] = math.random(100) end
@@ -39,29 +39,31 @@ for key, number in pairs(numbers) do row[#row + 1] = key .. number .. tostring({
 redis.call('HSET', 'traces', math.random(8), redis.sha1hex(table.concat(row)) .. redis.call('TIME')[2])
 return redis.call(unpack(ARGV))
 """
-"""Does what its arguments say, and leaves a trace of all that could differ between replicas."""
+"""Runs the command in its arguments, and records a hash of everything that could be nondeterministic across
+replicas.
+"""
 ANSWER_SLACK_S: Final = 2.0
-"""A node may be so much later than the request timeout before its silence is a violation."""
+"""How far a reply may exceed the request timeout before that is a violation."""
 
 
 def resp(*words: bytes) -> bytes:
-    """A command as a client sends it."""
+    """Encode a command in RESP."""
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
 
 
 @dataclass(slots=True)
 class Operation:
-    """One thing that a client wants done; ``attempt`` tells answers of earlier attempts apart."""
+    """One client operation. ``attempt`` counts retries, so that replies to earlier attempts can be ignored."""
 
     key: bytes
     words: list[bytes]
     value: int = 0
-    """What a SET writes."""
+    """The value that a SET writes."""
     floor: int = 0
-    """For a read: what it must see."""
+    """The minimum value that a read must return."""
     consistency: Consistency = LINEARIZABLE
     floors: dict[bytes, int] = field(default_factory=dict)
-    """For a token: what was known of each key when it was asked for."""
+    """For a token request, the floor of each key when the request was sent."""
     attempt: int = 0
     sequence: int = 0
     element: Appended | None = None
@@ -69,7 +71,7 @@ class Operation:
 
 
 class Client:
-    """``kind``: session, list or register."""
+    """A sequential client. ``kind`` is "session", "list" or "register"."""
 
     def __init__(self, world: Scene, number: int, kind: str) -> None:
         self.world = world
@@ -88,15 +90,15 @@ class Client:
         self._operation: Operation | None = None
 
     def start(self) -> None:
-        """Begin soon."""
+        """Schedule the first operation after a random delay."""
         self.world.scheduler.after(0.5 * self.rng.random(), self._next)
 
     @property
     def busy(self) -> bool:
-        """Whether an answer is awaited."""
+        """Whether the client is waiting for a reply."""
         return self._operation is not None and not self._operation.done
 
-    # -- what to do
+    # -- choosing operations
     def _next(self) -> None:
         self._operation = None
         if self.world.draining:
@@ -154,7 +156,7 @@ class Client:
         return Operation(key, [command, key], consistency=chosen)
 
     def _floor(self, operation: Operation, member: Member) -> int:
-        """What a read that is sent now must see."""
+        """Return the minimum value that a read sent now must return."""
         key, consistency = self.history.key(operation.key), operation.consistency
         match consistency.mode:
             case "local":
@@ -167,7 +169,7 @@ class Client:
             case "linearizable":
                 return key.floor
 
-    # -- how it is asked for
+    # -- sending requests
     def _try(self, operation: Operation) -> None:
         if self.world.draining and operation.attempt:
             self._unknown(operation)
@@ -216,7 +218,11 @@ class Client:
         return encode_group(Group(PLAIN, 0, 1, resp(*words), run=run))
 
     def _must_be_answered(self, operation: Operation, asked: tuple[int, int], member: Member, stood_s: float) -> None:
-        """``asked`` is the attempt and the life of the member; ``stood_s`` how long that had stood still when it was given the time."""
+        """Raise Violation if the request is overdue, extending the deadline by the time that the node was paused.
+
+        ``sent_in`` is (attempt, node incarnation). ``paused_s`` is the node's total pause time when the deadline was
+        set.
+        """
         if operation.done or not member.up or (operation.attempt, member.incarnation) != asked:
             return
         stood = member.stood_s - stood_s
@@ -224,13 +230,13 @@ class Client:
             raise Violation("no answer", f"{self.name}: {operation.words[:2]} at {member.id} got none in time")
         self.world.scheduler.after(stood, self._must_be_answered, operation, asked, member, member.stood_s)
 
-    # -- what came back
+    # -- handling replies
     def _answered(self, operation: Operation, member: Member, result: Any, error: RaftKVError | None) -> None:
         if error is not None:
             self._failed(operation, member, error)
             return
         if _lacks_space(result):
-            # Answered as certainly not done. Should it have been done all the same, it is done twice now.
+            # A definite refusal. If the write was applied anyway, the retry duplicates it and the checks notice.
             self.history.refused += 1
             if operation.sequence:
                 self._sequence += 1
@@ -308,14 +314,14 @@ class Client:
 
 
 def _integer(result: Any) -> int:
-    """``[int]`` of a plain group; RESP2 bytes of one that ran in a session."""
+    """Parse an integer reply: ``[int]`` from a plain group, or RESP2 bytes from a session."""
     if isinstance(result, tuple):
         return int(result[0][1:-2])
     return int(result[0])
 
 
 def _lacks_space(result: Any) -> bool:
-    """Whether the command of a batch, or of a session, was refused because a member is full."""
+    """Return whether a batch or session command was refused because a member's disk is full."""
     if isinstance(result, tuple):
         return bytes(result[0]).startswith(b"-NOSPACE")
     return isinstance(result, list) and len(result) == 1 and isinstance(result[0], NoSpaceError)

@@ -1,4 +1,4 @@
-"""The options of ``raftkv sim``. They stand apart from what they start, so that ``raftkv --help`` need not load it."""
+"""The options of ``raftkv sim``, kept apart from the simulator so that ``raftkv --help`` does not import it."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ def sim(
         typer.Option(
             "--profile",
             metavar="NAME,..",
-            help="Profiles of faults, or all.",
+            help="Fault profiles, or all.",
         ),
     ] = "all",
-    nodes: Annotated[int, typer.Option("--nodes", metavar="3|5", help="Size of the group.")] = 3,
+    nodes: Annotated[int, typer.Option("--nodes", metavar="3|5", help="Cluster size.")] = 3,
     engine: Annotated[
         str,
         typer.Option(
             "--engine",
             metavar="raftkv|stock|eventual",
-            help="stock: pysyncobj without our guards; eventual: the exchange of eventual databases.",
+            help="stock: pysyncobj without our guards; eventual: replication of eventual databases.",
         ),
     ] = "raftkv",
     off: Annotated[
@@ -34,35 +34,35 @@ def sim(
             help="Switch this guard off; may be repeated.",
         ),
     ] = None,
-    clients: Annotated[int | None, typer.Option("--clients", help="At most so many clients in a run.")] = None,
-    storm: Annotated[float | None, typer.Option("--storm", metavar="SECONDS", help="For how long faults come.")] = None,
+    clients: Annotated[int | None, typer.Option("--clients", help="Maximum number of clients in a run.")] = None,
+    storm: Annotated[float | None, typer.Option("--storm", metavar="SECONDS", help="Duration of the fault phase.")] = None,
     faults: Annotated[
         str | None, typer.Option("--faults", metavar="1-3,7", help="Only these faults, by their number in the trace.")
     ] = None,
-    jobs: Annotated[int, typer.Option("--jobs", metavar="N", help="Processes that share the runs.")] = 1,
-    first: Annotated[bool, typer.Option("--first", help="Go on to the next profile at the first violation.")] = False,
+    jobs: Annotated[int, typer.Option("--jobs", metavar="N", help="Number of worker processes.")] = 1,
+    first: Annotated[bool, typer.Option("--first", help="Move to the next profile after a violation.")] = False,
     shrink: Annotated[
         int,
         typer.Option(
             "--shrink",
             metavar="RUNS",
-            help="Runs to spend on making a violation smaller.",
+            help="Maximum runs to spend on shrinking a violation.",
         ),
     ] = 80,
     trace: Annotated[bool, typer.Option("--trace", help="Print what happened in each run.")] = False,
     trace_lines: Annotated[
-        int, typer.Option("--trace-lines", help="How many of its last messages --trace prints.")
+        int, typer.Option("--trace-lines", help="Number of final messages that --trace prints.")
     ] = 400,
     hashes: Annotated[bool, typer.Option("--hashes", help="Print the hash of each run's trace.")] = False,
     guards: Annotated[bool, typer.Option("--guards", help="Print how often each guard acted.")] = False,
     coverage: Annotated[
         bool,
-        typer.Option("--coverage", help="Print which faults hit which role in the middle of what."),
+        typer.Option("--coverage", help="Print which faults hit which roles in which phases."),
     ] = False,
 ) -> None:
-    """Search a simulated group for schedules that break a promise: production code, virtual time, seeded faults.
+    """Search for invariant violations in a simulated cluster: production code, virtual time, seeded faults.
 
-    Exit code 1 when one is found. It is made as small as possible, and printed with the command that shows it again.
+    Exits with code 1 if a violation is found. The failing run is shrunk and printed with the command that replays it.
     """
     from chaos.sim import plan, search
 

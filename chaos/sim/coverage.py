@@ -1,8 +1,8 @@
-"""What the search has been through: which kind of fault hit a node in which role, in the middle of what.
+"""Fault coverage of a search: which kinds of fault hit a node in which role and phase.
 
-A cell is (kind of fault, role, phase). A node may be in several phases at once, then it counts for each. What a cell
-can be is bounded by what the fault aims at and by what a role does; the share of cells visited says how far a search
-got, and the empty ones where a profile is missing.
+A cell is (fault kind, role, phase). A node in several phases at once counts for each. The possible cells are limited by
+the roles that a fault targets and the phases that a role has. The share of visited cells measures how thorough a search
+was, and unvisited cells show where a profile is missing.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from chaos.sim.scene import Scene
 Cell = tuple[str, str, str]
 """Kind of fault, role, phase."""
 State = list[tuple[str, str]]
-"""Role and phase, for each phase that a node is in; empty for one that is down or has stopped."""
+"""One (role, phase) pair for each phase that a node is in; empty if the node is down or halted."""
 
 _COMMON: Final = ("replicating", "writing snapshot", "recovering")
 _FOLLOWING: Final = (*_COMMON, "electing", "receiving snapshot", "behind")
 PHASES: Final[dict[str, str]] = {
-    "idle": "nothing of what follows",
+    "idle": "none of the other phases",
     "replicating": "its log holds entries that it does not know to be committed",
     "electing": "it knows no leader",
-    "transferring": "it leads and is handing over",
+    "transferring": "it is transferring leadership",
     "writing snapshot": "a snapshot of its state is being written",
     "sending snapshot": "it leads, and a follower is getting a snapshot",
-    "receiving snapshot": "it has a part of one",
+    "receiving snapshot": "it has received part of a snapshot",
     "behind": "its log lacks entries that the leader knows to be committed",
     "recovering": "it was started again and has not yet applied what was applied somewhere before",
 }
@@ -46,12 +46,12 @@ AIMS_AT: Final[dict[str, tuple[str, ...]]] = {
     "isolate_follower": _OTHERS,
     "deaf_follower": _OTHERS,
 }
-"""Roles that a kind of fault can hit; what is not listed hits any."""
+"""The roles that each kind of fault can hit. Unlisted kinds can hit any role."""
 
 
 # -- observing
 def observe(world: Scene) -> dict[str, State]:
-    """Every node as it is right now."""
+    """Return the current state of every node."""
     leader = world.leader()
     return {one.id: _state(one, leader) for one in world.members.values()}
 
@@ -60,7 +60,7 @@ def _state(member: Member, leader: Member | None) -> State:
     if not member.up:
         return []
     incarnation, there_was = member.world.checks.lives.get(member.key, (0, 0))
-    if incarnation != member.incarnation:  # it is reading its disk; ``replica`` still is that of its last life
+    if incarnation != member.incarnation:  # still booting; ``replica`` belongs to its previous incarnation
         return [("follower", "recovering")]
     core = member.replica.core
     if core.halted:
@@ -94,7 +94,7 @@ def _following(member: Member, leader: Member | None) -> Iterator[str]:
 
 # -- reporting
 def cells(kinds: Iterable[str]) -> list[Cell]:
-    """All that faults of these kinds can visit, by kind, role and phase."""
+    """Return every cell that faults of these kinds can visit, ordered by kind, role and phase."""
     return [
         (kind, role, phase)
         for kind in sorted(set(kinds))
@@ -106,7 +106,7 @@ def cells(kinds: Iterable[str]) -> list[Cell]:
 
 
 def matrix(visits: Counter[Cell], kinds: Iterable[str]) -> str:
-    """Hits of each cell: ``--`` was not visited, an empty place is none that can be."""
+    """Render the hit count of each cell. ``--`` marks an unvisited cell, and a blank an impossible one."""
     possible = cells(kinds)
     rows = dict.fromkeys((kind, role) for kind, role, _ in possible)
     heads = [phase.split() for phase in PHASES]

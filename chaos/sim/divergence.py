@@ -1,4 +1,4 @@
-"""Replicas that compare their digests, and a world in which one at a time silently diverges and must be repaired."""
+"""A simulation in which replicas silently diverge, and digest comparison must detect and repair them."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from raftkv.consensus.verification import Outcome, describe
 from raftkv.machine.full_digest import full_digest
 
 STRAY_KEY: Final = b"stray"
-"""No client uses it, so what clients are promised can be checked as in any run."""
+"""The key that makes a replica diverge. No client uses it, so the usual client checks still apply."""
 DIVERGE_GAP_S: Final = 1.5
 REPAIRED_WITHIN_S: Final = 30.0
 
 
 class DelayedDigester:
-    """Stands in for the forked child: the state as of the start, digested a little later."""
+    """Replaces the forked child: digests the state at the start, and delivers the result a little later."""
 
     cpu_s = 0.0
 
@@ -48,9 +48,9 @@ class VerifyingMember(Member):
         super().__init__(world, node_id, peers)
         self._interval = interval
         self.outcomes: list[Outcome] = []
-        """Of all its lives."""
+        """The round outcomes across all incarnations."""
         self.installed = False
-        """It has loaded a leader's snapshot."""
+        """Whether this node has installed a leader's snapshot."""
 
     def _boot(self) -> None:
         super()._boot()
@@ -69,10 +69,10 @@ class VerifyingMember(Member):
 
 
 class DivergingWorld(World):
-    """Besides the faults of its profile, replicas get a key that is not in the log: always the same minority."""
+    """A simulation that also writes an unlogged key to a fixed minority of the replicas."""
 
     def __init__(self, seed: int, profile: Profile, nodes: int, *, diverges: bool = True) -> None:
-        """Without ``diverges`` the run shows that equal replicas are never taken for different."""
+        """Without ``diverges``, the run checks that identical replicas are never reported as different."""
         super().__init__(seed, profile, nodes)
         self._dice = Random(f"{self.label}/divergence")  # noqa: S311 -- seeded on purpose
         self._victims = self._dice.sample(self.ids, (nodes - 1) // 2) if diverges else []
@@ -94,7 +94,9 @@ class DivergingWorld(World):
         return [one for one in self.ids if self.members[one].machine.keyspace[0].raw(STRAY_KEY)]
 
     def _drain(self) -> None:
-        """A diverged leader's snapshot spreads the key. Then an operator may have to choose, or all may have it."""
+        """Wait for all repairs. A diverged leader's snapshot may spread the key to all nodes, or force a
+        manual repair.
+        """
         deadline = self.scheduler.now + REPAIRED_WITHIN_S
         while diverged := self._diverged():
             healthy = [one for one in self.ids if one not in diverged]
@@ -104,7 +106,7 @@ class DivergingWorld(World):
                 raise Violation("digest", f"{', '.join(diverged)} diverged and was not repaired")
             for member in map(self.members.__getitem__, diverged):
                 replica = member.replica
-                voters = replica.core.voters  # members may have left, so that the others are no majority any more
+                voters = replica.core.voters  # members may have left, so the healthy voters may no longer be a majority
                 is_stuck = self._copied() or 2 * len(set(healthy) & set(voters)) <= len(voters)
                 if healthy and member.up and replica.verifier.unresolved and is_stuck:
                     member.call(replica.state_repair.start, healthy, replica.core.committed, "an operator chose")
@@ -116,5 +118,5 @@ class DivergingWorld(World):
         super()._drain()
 
     def _copied(self) -> bool:
-        """Whether any leader has sent a snapshot to a follower that was behind."""
+        """Return whether any follower has installed a leader's snapshot."""
         return any(isinstance(one, VerifyingMember) and one.installed for one in self.members.values())

@@ -1,8 +1,8 @@
-"""Clients that write JSON documents and search for them through indexes, at any node.
+"""The JSON workload: clients write documents and query them through indexes on any node.
 
-Each document holds a number that only grows, twice. A search for documents with at least the acknowledged number must find
-it, whether the node has maintained its index entry by entry or rebuilt it from a snapshot. One of the two indexes is
-dropped and added again all the time.
+Each document holds two copies of an increasing number. A query for documents with at least the acknowledged number must
+find it, whether the node maintained its index incrementally or rebuilt it from a snapshot. One of the two indexes is
+repeatedly dropped and recreated.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ UPDATES: Final = (
     "JSON.INDEX ADD docs $.copy.n PREFIX doc:; JSON.SET <key> $..n <n>",
     "JSON.INDEX DEL docs $.copy.n; JSON.SET <key> $..n <n>",
 )
-"""Transactions that take the document at <key> to the number <n>."""
+"""Transactions that set the number in the document at <key> to <n>."""
 UPDATES_PER_DOCUMENT: Final = 20
 PATHS: Final = (b"@.n", b"@.copy.n")
 
@@ -39,7 +39,7 @@ def _search(path: bytes, floor: int) -> list[bytes]:
 
 
 def _number_found(member: Member, key: bytes, floor: int, known: Key, reply: Any) -> int:
-    """The document's number in the reply to a search. Raises Violation unless it is there, whole and recent enough."""
+    """Return the document's number from a query reply. Raises Violation if it is missing, stale or inconsistent."""
     text = None if isinstance(reply, RaftKVError) else dict(reply).get(key)
     if text is None:
         raise Violation("document not found", f"{member.id} does not find {key.decode()}, which had reached {floor}")
@@ -53,7 +53,7 @@ def _number_found(member: Member, key: bytes, floor: int, known: Key, reply: Any
 
 
 class Documents:
-    """What clients know of all documents."""
+    """The document clients and the known bounds on each document's number."""
 
     def __init__(self, world: Scene) -> None:
         self.known: dict[bytes, Key] = {}
@@ -62,7 +62,7 @@ class Documents:
         ]
 
     def check_final_state(self, member: Member) -> None:
-        """At the end, a node finds every acknowledged document."""
+        """Check at the end of the run that ``member`` finds every acknowledged document."""
         for key, known in self.known.items():
             for path in PATHS if known.floor else ():
                 reply = member.look(_search(path, known.floor), member.machine.stamp_ms)
@@ -70,7 +70,7 @@ class Documents:
 
 
 class DocumentClient(Asking):
-    """Updates a document of its own and searches for anyone's. After an unknown outcome it starts another document."""
+    """Updates its own document and queries any document. Starts a new document after an unknown outcome."""
 
     def __init__(self, world: Scene, name: str, known: dict[bytes, Key]) -> None:
         super().__init__(world, name)

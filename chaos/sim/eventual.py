@@ -1,8 +1,8 @@
-"""Members of eventual databases over a network that loses links, with nodes that die, in virtual time.
+"""Simulates eventual database replicas under link failures and crashes, in virtual time.
 
-Production code decides everything (:mod:`raftkv.eventual`); the links, the dates and what a power cut leaves of a log are
-made here. In the end all members must hold the same, nothing that was counted may be missing, and of what was deleted
-nothing may be remembered for ever.
+All replication logic is production code (:mod:`raftkv.eventual`). This module simulates the links, the wall clocks and
+log loss on power failure. At the end, all replicas must have converged, no increment may be lost, and all tombstones
+must have been collected.
 """
 
 from __future__ import annotations
@@ -29,28 +29,28 @@ from raftkv.store.keyspace import type_name
 
 DATABASE: Final = 1
 JUMP_MS: Final = 70_000
-"""Further than others put up with."""
+"""A clock jump beyond the skew that peers tolerate."""
 STEP_S: Final = 0.005
 BEGAN_MS: Final = 1_700_000_000_000
 KILLS: Final = frozenset({"kill", "kill_leader"})
 POWER_CUTS: Final = frozenset({"power", "power_all", "power_at_operation"})
-"""Kinds of faults after which the last entries of a log may be gone. All that are neither break a link, or mend one."""
+"""Fault kinds that may lose the tail of a log. Kinds other than these, kills and clock jumps break or heal a link."""
 TAIL: Final = (0, 0, 1, 5)
-"""So many entries may be gone."""
+"""The possible numbers of entries lost in a power cut."""
 DRAIN_S: Final = 20.0
 KEYS: Final = "abcdefgh"
 MEMBERS: Final = "xyz"
 
 
 class Wall:
-    """The date; each node is off by as much as it likes."""
+    """The shared wall clock. Each node adds its own skew."""
 
     def __init__(self) -> None:
         self.ms = BEGAN_MS
 
 
 class Node:
-    """One life of a node, without others."""
+    """One incarnation of a node, without replication."""
 
     lives = 0
 
@@ -68,20 +68,20 @@ class Node:
         self.commands = 0
 
     def next_life(self) -> int:
-        """Its number."""
+        """Return a new incarnation number."""
         Node.lives += 1
         return Node.lives
 
     def tell(self, told: list[Told]) -> None:
-        """Commands did these."""
+        """Receive the operations that local commands produced."""
         raise NotImplementedError
 
     def run(self, *words: Any) -> Reply:
-        """One command."""
+        """Run one command and return its reply."""
         return self.transaction([words])[0]
 
     def transaction(self, commands: Iterable[Sequence[Any]]) -> list[Reply]:
-        """Commands whose changes are captured together."""
+        """Run commands whose changes are captured together."""
         keyspace = self.store.keyspace
         keyspace.now_ms = self.store.clock.now_ms
         self.commands += 1
@@ -92,20 +92,20 @@ class Node:
         self.runner.finish(DATABASE)
         return replies
 
-    # ---------------------------------------------------------------- what is there
+    # ---------------------------------------------------------------- inspection
     def content(self) -> dict[bytes, Any]:
-        """Key to value and deadline, as clients see them."""
+        """Return each key's value and expiry time, as clients see them."""
         view = self.store.views[DATABASE]
         self.store.keyspace.now_ms = self.store.clock.now_ms
         return {key: (plain(view.get(key)), view.expire_at(key)) for key in list(view.keys())}
 
     def digests(self) -> list[bytes | None]:
-        """Of all shards that hold, or held, anything."""
+        """Return the digests of all shards that have ever held data."""
         return [self.store.digest(shard) for shard in range(SHARDS) if self.store.seen[shard]]
 
 
 def plain(value: Any) -> tuple[str, Any]:
-    """(type, content), without what is no part of the state that all come to: the order of sets and hashes."""
+    """Return (type, content) in canonical form. The order of sets and hashes is not part of the converged state."""
     kind = type_name(value)
     if kind == "hash":
         return kind, sorted(value.items())
@@ -115,7 +115,7 @@ def plain(value: Any) -> tuple[str, Any]:
 
 
 class Member(Node):
-    """A node with its exchange, and the log that it left behind when it was last killed."""
+    """A node that replicates with its peers, restored from the log entries of its previous incarnation."""
 
     def __init__(self, world: EventualWorld, name: str, entries: Sequence[bytes] = ()) -> None:
         super().__init__(world.wall, world.names.index(name), form=world.form)
@@ -139,7 +139,7 @@ class Member(Node):
 
 
 class EventualWorld:
-    """Virtual time; each link keeps its order, until it breaks."""
+    """A simulated cluster of eventual replicas in virtual time. Each link delivers in order until it breaks."""
 
     def __init__(
         self, seed: object, nodes: int = 3, latency_s: float = 0.002, form: int = VERSION, **limits: Any
@@ -163,14 +163,14 @@ class EventualWorld:
 
     # ---------------------------------------------------------------- links
     def send(self, a: str, b: str, data: bytes) -> bool:
-        """From ``a`` to ``b``; False when there is no link."""
+        """Queue ``data`` from ``a`` to ``b``. Return False if the link is down."""
         if (a, b) in self.cut:
             return False
         self.links[a, b].append((self.now + self.latency_s, data))
         return True
 
     def sever(self, a: str, b: str) -> None:
-        """What is on its way is lost."""
+        """Cut the link in both directions, losing the messages in flight."""
         for one, other in ((a, b), (b, a)):
             if (one, other) not in self.cut:
                 self.cut.add((one, other))
@@ -178,14 +178,14 @@ class EventualWorld:
                 self.members[one].exchange.link(other, False, self.now)
 
     def heal(self, a: str, b: str) -> None:
-        """Let the two talk again."""
+        """Restore the link in both directions."""
         if (a, b) in self.cut or (b, a) in self.cut:
             self.cut -= {(a, b), (b, a)}
             for one, other in ((a, b), (b, a)):
                 self.members[one].exchange.link(other, True, self.now)
 
     def crash(self, name: str, lost: Iterable[int] = TAIL) -> None:
-        """It starts again, and as many entries as one of ``lost`` says are missing at the end of its log."""
+        """Restart a node, dropping entries from the end of its log. Their number is picked at random from ``lost``."""
         old = self.members[name]
         others = [one for one in self.names if one != name]
         up = [one for one in others if (name, one) not in self.cut]
@@ -210,7 +210,7 @@ class EventualWorld:
 
     # ---------------------------------------------------------------- time
     def step(self, seconds: float = STEP_S) -> None:
-        """Let time pass."""
+        """Advance time, deliver due messages and step every member."""
         self.now += seconds
         self.wall.ms += int(seconds * 1000)
         for (a, b), waiting in self.links.items():
@@ -223,7 +223,7 @@ class EventualWorld:
                 pass
 
     def settle(self, seconds: float = 8.0) -> None:
-        """Everybody talks to everybody, for so long."""
+        """Heal all links and run for ``seconds``."""
         for a, b in self.links:
             self.heal(a, b)
         until = self.now + seconds
@@ -232,7 +232,7 @@ class EventualWorld:
 
 
 def command(random: Random) -> tuple[Any, ...]:
-    """Any that changes something."""
+    """Return a random write command."""
     key, member, number = random.choice(KEYS), random.choice(MEMBERS), random.randint(-3, 9)
     return random.choice((
         ("SET", key, number), ("SET", key, member, "PX", random.choice((50, 2000))), ("INCRBY", key, number), ("DEL", key),
@@ -245,7 +245,9 @@ def command(random: Random) -> tuple[Any, ...]:
 
 # ------------------------------------------------------------------ raftkv sim --engine eventual
 class _Run:
-    """One seed under one profile, of which count: its faults, how often they come, latency, dates, clients and their pace."""
+    """One seed under one profile. Uses the profile's faults, fault rate, latency, clock skew, clients and
+    think time.
+    """
 
     def __init__(self, seed: int, profile: Profile, nodes: int, only: frozenset[int] | None) -> None:
         self.profile = profile
@@ -261,7 +263,7 @@ class _Run:
         self.result = Result(seed, profile.name, nodes)
         self.counted = 0
         self.complete = True
-        """No power cut may have taken anything."""
+        """Whether no power cut has happened, so that no write may have been lost."""
 
     def _note(self, text: str) -> None:
         self.result.notes.append(f"{self.world.now:9.3f} {text}")
@@ -278,7 +280,7 @@ class _Run:
         self.result.acknowledged += 3
 
     def _harm(self, number: int) -> None:
-        """Everything is drawn, also for a fault that is left out."""
+        """Inject one fault. A skipped fault still draws its random numbers, so that the later faults stay the same."""
         world, faults = self.world, self.profile.faults
         kind = self.dice.choices(list(faults), list(faults.values()))[0]
         a, b = self.dice.sample(world.names, 2)
@@ -300,7 +302,7 @@ class _Run:
             (world.heal if mends else world.sever)(a, b)
 
     def play(self) -> None:
-        """Raises Violation."""
+        """Run the fault phase, heal everything, and check convergence. Raises Violation."""
         world, profile = self.world, self.profile
         pace_s = profile.think_s / max(profile.clients, 1)
         write_at = harm_at = 0.0
@@ -320,7 +322,7 @@ class _Run:
             member.skew_ms = 0
         world.wall.ms += (
             2 * JUMP_MS
-        )  # later than any clock was: nothing is refused for its date, all see the same keys expired
+        )  # later than any skewed clock, so no timestamp is refused and all nodes see the same keys as expired
         while not self._same():
             if world.now - healed > DRAIN_S:
                 raise Violation("differ", f"members differ {DRAIN_S:g} s after all links are back")
@@ -342,7 +344,7 @@ class _Run:
             raise Violation("shown", "members have the same digests, and show different keys")
         repaired = sum(one.exchange.counters.repaired for one in self.world.members.values())
         if repaired:
-            raise Violation("repaired", f"{repaired} shards differed although both sides had heard of the same")
+            raise Violation("repaired", f"{repaired} shards differed although both sides had received the same operations")
         member = next(iter(self.world.members.values()))
         total, added = (
             int(cast("Any", member.run(*words)) or 0) for words in (("GET", "{counted}"), ("SCARD", "{counted}in"))
@@ -352,7 +354,7 @@ class _Run:
 
 
 def simulate_eventual(seed: int, profile: Profile, nodes: int, only_faults: frozenset[int] | None) -> Result:
-    """The same arguments give the same result."""
+    """Run one deterministic simulation of eventual replication."""
     Node.lives = 0
     run = _Run(seed, profile, nodes, only_faults)
     result = run.result
@@ -360,7 +362,7 @@ def simulate_eventual(seed: int, profile: Profile, nodes: int, only_faults: froz
         run.play()
     except Violation as violation:
         result.violation = str(violation)
-    except Exception as error:  # noqa: BLE001 -- whatever the code under test raises is a find
+    except Exception as error:  # noqa: BLE001 -- any exception in the code under test is a finding
         result.violation = f"exception: {type(error).__name__}: {error}"
     world = run.world
     result.virtual_s, result.messages = world.now, world.messages

@@ -1,8 +1,8 @@
-"""Clients of keys that expire, and what they may demand: who is gone stays gone, and nobody goes much too early or late.
+"""The expiry workload: an expired key must never reappear, and no key may expire much too early or too late.
 
-Each key has one *keeper*, who alone writes it: it gives the key a life of a few dozen milliseconds, and often wants to
-keep it in the last moment. *Lookers* read all keys at all nodes. The lives of a key are numbered, so that everything
-that anybody can learn of it is a number that may only grow: 2n while life n lasts, 2n + 1 when it is over.
+Each key has one writer, which sets a short TTL and often tries to extend it at the last moment. Readers read all keys
+on all nodes. Each SET starts a numbered generation of the key, so every observation maps to an increasing number: 2n
+while generation n exists, and 2n + 1 once it has expired.
 """
 
 from __future__ import annotations
@@ -22,49 +22,49 @@ from raftkv.machine.batch import PLAIN, Group, encode_group
 LIVES_MS: Final = (30, 100, 300)
 PROLONGED_MS: Final = 200
 EARLY_S: Final = 0.1
-"""A life may end so much before its time: what a new leader knows of the last one's clock is that good."""
+"""How early a key may expire, which is the accuracy with which a new leader knows the previous leader's clock."""
 LATE_S: Final = 1.5
-"""It may last so much longer: while there is no leader, time does not pass."""
+"""How late a key may expire, because cluster time stands still while there is no leader."""
 DATED_S: Final = max(PROLONGED_MS, *LIVES_MS) / 1000
-"""Lives that began before a leader that began with its own date may be shorter."""
+"""Keys that were set before a leader fell back to its own wall clock may expire early. This is the longest TTL."""
 LOOKERS_PER_KEEPER: Final = 2
 
 
 @dataclass(slots=True)
 class Mortal:
-    """What is known of a key."""
+    """The known state of one expiring key."""
 
     name: bytes
     asked: int = 0
-    """The newest life that was asked for."""
+    """The newest generation that has been requested."""
     known: int = 0
-    """Acknowledged or read: 2n while life n lasts, 2n + 1 when it is over."""
+    """The highest acknowledged or observed state: 2n while generation n exists, 2n + 1 once it has expired."""
     kept: bool = False
-    """The newest life has no end, and nobody has asked for another one."""
+    """Whether the newest generation has no TTL and no further generation has been requested."""
     spans: dict[int, tuple[float, float]] = field(default_factory=dict)
-    """When each life may end, and has to."""
+    """The earliest and latest allowed expiry time of each generation."""
 
     def learn(self, state: int) -> None:
-        """Something was acknowledged or read."""
+        """Record an acknowledged or observed state."""
         self.known = max(self.known, state)
 
 
 class Mortals:
-    """The keys that are in use."""
+    """The expiring keys that are in use."""
 
     def __init__(self) -> None:
         self.keys: list[Mortal] = []
         self.made = 0
 
     def add(self) -> Mortal:
-        """Another one."""
+        """Create a new key."""
         self.made += 1
         self.keys.append(Mortal(b"mortal-%d" % self.made))
         return self.keys[-1]
 
 
 class Asking:
-    """A client that does one thing after the other, and asks again after what was certainly not done."""
+    """Base class of workload clients that run one operation at a time, with random pauses between."""
 
     def __init__(self, world: Scene, name: str) -> None:
         self.world = world
@@ -73,15 +73,15 @@ class Asking:
         self.busy = False
 
     def start(self) -> None:
-        """Begin soon."""
+        """Schedule the first operation after a random delay."""
         self.world.scheduler.after(0.5 * self.rng.random(), self.next)
 
     def next(self) -> None:
-        """Do the next thing."""
+        """Start the next operation."""
         raise NotImplementedError
 
     def pause(self, mean_s: float) -> None:
-        """Go on later."""
+        """Schedule the next operation after a random pause."""
         self.busy = False
         self.world.scheduler.after(mean_s * self.rng.expovariate(1.0), self._go_on)
 
@@ -90,13 +90,13 @@ class Asking:
             self.next()
 
     def member(self) -> Member | None:
-        """Any node that would answer."""
+        """Pick a random node, and return it if it is serving clients."""
         member = self.world.members[self.rng.choice(self.world.ids)]
         return member if member.up and not member.replica.core.halted and member.belongs else None
 
 
 class Looker(Asking):
-    """Reads."""
+    """Reads random keys on random nodes, and checks their expiry."""
 
     def __init__(self, world: Scene, name: str, mortals: Mortals) -> None:
         super().__init__(world, name)
@@ -145,7 +145,7 @@ class Looker(Asking):
 
 
 class Keeper(Asking):
-    """Writes one key, and takes another one when it cannot know what became of a write."""
+    """Writes one key, and switches to a new key after a write of unknown outcome."""
 
     def __init__(self, world: Scene, name: str, mortals: Mortals) -> None:
         super().__init__(world, name)
@@ -210,14 +210,16 @@ class Keeper(Asking):
         self._write([b"SET", key.name, b"%d" % (life + 1), b"XX"], done)
 
     def _kept(self, life: int, known: int, *, was_there: bool) -> None:
-        """A write said whether it found the key; ``known`` is what was known when it was sent."""
+        """Check and record whether a write found the key. ``known`` is the key's known state when the write
+        was sent.
+        """
         if was_there and known > 2 * life:
             raise Violation("came back", f"{self.key.name.decode()} was seen gone in life {life}, and a write found it")
         if not was_there:
             self.key.learn(2 * life + 1)
 
     def _write(self, words: list[bytes], done: Callable[[Any, int], None]) -> None:
-        """Ask until it was done; ``done`` gets the reply, and what was known of the key when that was asked for."""
+        """Retry until the write succeeds. ``done`` gets the reply and the key's known state when the write was sent."""
         asked = self.member()
         member = asked and self.world.members.get(asked.replica.core.engine.leader_id)
         if self.world.draining or member is None or not member.up:
@@ -248,7 +250,7 @@ class Keeper(Asking):
 
 
 def expiring_clients(world: Scene, keepers: int) -> list[Asking]:
-    """So many keepers, and lookers for each."""
+    """Return the given number of writers, and several readers for each."""
     mortals = Mortals()
     found: list[Asking] = [Keeper(world, f"keeper-{number}", mortals) for number in range(keepers)]
     return found + [Looker(world, f"looker-{number}", mortals) for number in range(LOOKERS_PER_KEEPER * keepers)]

@@ -1,4 +1,4 @@
-"""Faults: each function does one kind of harm to a :class:`chaos.sim.scene.Scene` and schedules its end."""
+"""Network, process, disk and clock faults. Each function injects one fault and schedules its end."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from persistence.segment import DATA_START, decode_segment_header, segment_numbe
 from raftkv.machine.alarms import NOSPACE, clearing, raising
 
 STALL_S: Final = 3.0
-"""A sync on a stalled disk; longer than a leader waits for one."""
+"""The duration of a sync on a stalled disk, which exceeds the leader's stall timeout."""
 ALARM_STEP_S: Final = 0.3
-"""Between two attempts to clear an alarm."""
+"""The interval between attempts to clear an alarm."""
 
 
 class Harm(NamedTuple):
-    """What was done."""
+    """A description of an injected fault."""
 
     text: str
     nodes: tuple[str, ...] = ()
-    """Who was hit, at this moment."""
+    """The nodes that the fault hit immediately."""
 
 
 Fault = Callable[[Scene, Random], Harm | None]
-"""Does it and says what; None: it could not."""
+"""Injects a fault and describes it, or returns None if the fault is not possible right now."""
 
 
 def _duration(rng: Random) -> float:
@@ -51,7 +51,7 @@ def cut_off(world: Scene, group: list[str], seconds: float) -> None:
 
 
 def partition(world: Scene, rng: Random) -> Harm | None:
-    """Some nodes, fewer than half, are cut off."""
+    """Partition a random minority from the rest."""
     group = rng.sample(world.ids, rng.randrange(1, len(world.ids) // 2 + 1))
     seconds = _duration(rng)
     cut_off(world, group, seconds)
@@ -59,7 +59,7 @@ def partition(world: Scene, rng: Random) -> Harm | None:
 
 
 def isolate_leader(world: Scene, rng: Random) -> Harm | None:
-    """The leader alone is cut off."""
+    """Isolate the leader."""
     leader = world.leader()
     if leader is None:
         return None
@@ -69,7 +69,7 @@ def isolate_leader(world: Scene, rng: Random) -> Harm | None:
 
 
 def minority_leader(world: Scene, rng: Random) -> Harm | None:
-    """The leader with as many followers as are no majority: entries that they acknowledge will be replaced."""
+    """Partition the leader with a minority of followers, so that entries they acknowledge are later overwritten."""
     leader = world.leader()
     if leader is None:
         return None
@@ -81,7 +81,7 @@ def minority_leader(world: Scene, rng: Random) -> Harm | None:
 
 
 def isolate_follower(world: Scene, rng: Random) -> Harm | None:
-    """One follower is cut off; the others keep their leader."""
+    """Isolate one follower. The other nodes keep their leader."""
     leader = world.leader()
     if leader is None or not world.network.whole:
         return None
@@ -92,7 +92,7 @@ def isolate_follower(world: Scene, rng: Random) -> Harm | None:
 
 
 def deaf_follower(world: Scene, rng: Random) -> Harm | None:
-    """It hears nobody, but everybody hears it (over connections that were made before)."""
+    """Cut the direction from the leader to one follower. The follower's existing connections still deliver."""
     leader = world.leader()
     if leader is None or not world.network.whole:
         return None
@@ -104,7 +104,7 @@ def deaf_follower(world: Scene, rng: Random) -> Harm | None:
 
 
 def one_way(world: Scene, rng: Random) -> Harm | None:
-    """One direction between two nodes is cut."""
+    """Cut one direction between two nodes."""
     a, b = _pair(world, rng)
     seconds = _duration(rng)
     world.network.cut(a, b)
@@ -113,14 +113,14 @@ def one_way(world: Scene, rng: Random) -> Harm | None:
 
 
 def break_(world: Scene, rng: Random) -> Harm | None:
-    """One connection is reset, and dialled again."""
+    """Reset one connection, which is then redialled."""
     a, b = _pair(world, rng)
     world.network.break_link(world.network.links[a, b])
     return Harm(f"connection {a} to {b}", (a, b))
 
 
 def half_open(world: Scene, rng: Random) -> Harm | None:
-    """One connection swallows everything until its sender notices."""
+    """Make one connection silently drop everything until its sender notices."""
     a, b = _pair(world, rng)
     seconds = _duration(rng)
     world.network.half_open(world.network.links[a, b], seconds)
@@ -128,7 +128,7 @@ def half_open(world: Scene, rng: Random) -> Harm | None:
 
 
 def slow_link(world: Scene, rng: Random) -> Harm | None:
-    """One connection gets slow."""
+    """Multiply the latency of one connection."""
     a, b = _pair(world, rng)
     link = world.network.links[a, b]
     link.slow = rng.choice((5.0, 20.0, 100.0))
@@ -149,30 +149,30 @@ def _crash(world: Scene, member: Member, rng: Random, *, power: bool) -> Harm | 
 
 
 def kill(world: Scene, rng: Random) -> Harm | None:
-    """A process dies; what it wrote is there."""
+    """Kill a process. Its unsynced writes survive."""
     return _crash(world, world.members[rng.choice(world.ids)], rng, power=False)
 
 
 def power(world: Scene, rng: Random) -> Harm | None:
-    """A power cut at one node."""
+    """Cut the power of one node."""
     return _crash(world, world.members[rng.choice(world.ids)], rng, power=True)
 
 
 def kill_leader(world: Scene, rng: Random) -> Harm | None:
-    """The leader dies, with or without its power."""
+    """Kill the leader or cut its power."""
     leader = world.leader()
     return _crash(world, leader, rng, power=rng.random() < 0.5) if leader else None
 
 
 def power_all(world: Scene, rng: Random) -> Harm | None:
-    """A majority, or all, at the same moment."""
+    """Cut the power of a majority, or of all nodes, at the same moment."""
     victims = rng.sample(world.ids, rng.randrange(len(world.ids) // 2 + 1, len(world.ids) + 1))
     done = [harm.text for one in victims if (harm := _crash(world, world.members[one], rng, power=True)) is not None]
     return Harm(" ".join(done), tuple(done)) if done else None
 
 
 def power_at_operation(world: Scene, rng: Random) -> Harm | None:
-    """A power cut inside a file operation, soon."""
+    """Cut the power of one node during one of its next file operations."""
     member = world.members[rng.choice(world.ids)]
     if not member.up or member.disk.armed:
         return None
@@ -182,7 +182,7 @@ def power_at_operation(world: Scene, rng: Random) -> Harm | None:
 
 
 def disk_full(world: Scene, rng: Random) -> Harm | None:
-    """The node must stop; later there is space, and somebody starts it again."""
+    """Fill one node's disk, which must halt it. Later, free the space and restart the node."""
     member = world.members[rng.choice(world.ids)]
     if not member.up or member.disk.full:
         return None
@@ -199,7 +199,7 @@ def disk_full(world: Scene, rng: Random) -> Harm | None:
 
 
 def _steady_voter(world: Scene, rng: Random) -> Member | None:
-    """A voter that may lose what it holds: the group is whole, and nobody else has lost anything, known or not."""
+    """Return a voter that can safely lose its data, or None unless the cluster is healthy and no disk is corrupt."""
     if any(member.rotten or not member.registers for member in world.members.values()):
         return None
     voters = world.operator.steady_voters()
@@ -207,7 +207,7 @@ def _steady_voter(world: Scene, rng: Random) -> Member | None:
 
 
 def rot(world: Scene, rng: Random) -> Harm | None:
-    """One bit of one voter's newest snapshot turns over, while it is down or while it runs."""
+    """Flip one bit in a voter's newest snapshot, while the node is down or running."""
     member = _steady_voter(world, rng)
     if member is None or not any(map(_is_snapshot, member.disk.names)):
         return None
@@ -230,9 +230,9 @@ def _is_snapshot(path: str) -> bool:
 
 
 def rot_log(world: Scene, rng: Random) -> Harm | None:
-    """One bit of one voter's log turns over, while it is down or while it runs.
+    """Flip one bit in a voter's log, while the node is down or running.
 
-    Not in the last sync round, where damage looks like a write that the power cut tore.
+    The last sync round is spared, because corruption there is indistinguishable from a torn write.
     """
     member = _steady_voter(world, rng)
     if member is None:
@@ -254,7 +254,7 @@ def rot_log(world: Scene, rng: Random) -> Harm | None:
 
 
 def _vouched(disk: Disk) -> Iterator[tuple[str, int, int]]:
-    """(file, from, to): what of the log is durable, and followed by something that proves it."""
+    """Yield the (file, start, end) log ranges that are durable and that later records prove to have been synced."""
     live = {number: name for name in disk.listdir("data/log") if (number := segment_number(name)) is not None}
     if not live:
         return
@@ -278,8 +278,9 @@ def _oldest_needed(disk: Disk, path: str, number: int) -> int:
 
 
 def lose_log(world: Scene, rng: Random) -> Harm | None:
-    """One voter's log is gone when it starts, and mostly its snapshots, too; its identity stays. They were removed, or not
-    mounted: then the old log may be mounted again, later.
+    """Restart a voter without its log, and usually without its snapshots, but with its identity file.
+
+    This models deleted files or a missing mount. The old log may reappear later.
     """
     member = _steady_voter(world, rng)
     if member is None:
@@ -295,7 +296,7 @@ def lose_log(world: Scene, rng: Random) -> Harm | None:
 
 
 def _put_back(world: Scene, member: Member, log: Lost) -> None:
-    """The log of a disk that the node was before, if it is another one by now."""
+    """Restore the log from the node's previous disk id, once the cluster is healthy again."""
     if member.id in world.operator.steady_voters() and not any(one.rotten for one in world.members.values()):
         world.crash(member, power=False)
         world.plan_restart(member, 0.3)
@@ -305,7 +306,7 @@ def _put_back(world: Scene, member: Member, log: Lost) -> None:
 
 
 def slow_disk(world: Scene, rng: Random) -> Harm | None:
-    """The syncs of one node take long."""
+    """Slow down the syncs of one node."""
     member = world.members[rng.choice(world.ids)]
     member.slow_disk = rng.choice((10.0, 100.0, 500.0))
 
@@ -317,7 +318,7 @@ def slow_disk(world: Scene, rng: Random) -> Harm | None:
 
 
 def stalled_disk(world: Scene, rng: Random) -> Harm | None:
-    """The syncs of one node, rather of the leader, take seconds: a leader has to hand over."""
+    """Make the syncs of one node, usually the leader, take seconds. A stalled leader must transfer leadership."""
     leader = world.leader()
     member = leader if leader is not None and rng.random() < 0.7 else world.members[rng.choice(world.ids)]
     member.slow_disk = STALL_S / world.profile.fsync_s
@@ -330,7 +331,7 @@ def stalled_disk(world: Scene, rng: Random) -> Harm | None:
 
 
 def alarm(world: Scene, rng: Random) -> Harm | None:
-    """The leader says of a node that it is full, and later that it is not: what takes space is refused in between."""
+    """Raise a NOSPACE alarm for a node and clear it later. Writes that need space are refused in between."""
     leader, node = world.leader(), rng.choice(world.ids)
     if leader is None:
         return None
@@ -346,11 +347,11 @@ def alarm(world: Scene, rng: Random) -> Harm | None:
             world.scheduler.after(ALARM_STEP_S, clear)
 
     clear()
-    return Harm(f"{node}, said by {leader.id}", (leader.id,))
+    return Harm(f"{node}, raised by {leader.id}", (leader.id,))
 
 
 def clock_jump(world: Scene, rng: Random) -> Harm | None:
-    """The date of one node jumps."""
+    """Make one node's wall clock jump."""
     member = world.members[rng.choice(world.ids)]
     jump_ms = rng.choice((-60_000, -1000, 1000, 60_000, 3_600_000))
     member.wall_offset_ms += jump_ms
@@ -358,7 +359,7 @@ def clock_jump(world: Scene, rng: Random) -> Harm | None:
 
 
 def transfer(world: Scene, rng: Random) -> Harm | None:
-    """The leader is asked to hand over, rather to one that led lately."""
+    """Transfer leadership, preferably to a recent leader."""
     leader = world.leader()
     if leader is None:
         return None
@@ -369,7 +370,7 @@ def transfer(world: Scene, rng: Random) -> Harm | None:
 
 
 def deaf_transfer(world: Scene, rng: Random) -> Harm | None:
-    """The leader hands over and from then on hears nobody: it is not told that its time is over."""
+    """Transfer leadership, then cut the old leader's inbound links so that it does not learn that it was deposed."""
     leader = world.leader()
     if leader is None:
         return None
@@ -394,7 +395,9 @@ def deaf_transfer(world: Scene, rng: Random) -> Harm | None:
 
 
 def slow_leader(world: Scene, rng: Random) -> Harm | None:
-    """The slowest clock that is allowed leads the fastest ones, and is cut off right after its lease was renewed."""
+    """Give the leader the slowest allowed clock and its peers the fastest, and isolate it right after a lease
+    renewal.
+    """
     leader = world.leader()
     if leader is None or not world.network.whole:
         return None
@@ -414,9 +417,9 @@ def slow_leader(world: Scene, rng: Random) -> Harm | None:
 
 
 def forgetful_voter(world: Scene, rng: Random) -> Harm | None:
-    """A voter restarts right after it heard the leader, which is then cut off, and another's patience is at its end.
+    """Restart voters right after leader contact and isolate the leader, just as another node's election timer expires.
 
-    While clients only read, so that the other one's log is new enough for a vote.
+    Clients only read meanwhile, so that the candidate's log is up to date enough to win a vote.
     """
     leader = world.leader()
     if leader is None or not world.network.whole:
@@ -443,7 +446,7 @@ def forgetful_voter(world: Scene, rng: Random) -> Harm | None:
 
 
 def pause(world: Scene, rng: Random) -> Harm | None:
-    """A process is stopped and goes on later; its clock went on."""
+    """Pause a process while its clock keeps running."""
     member = world.members[rng.choice(world.ids)]
     seconds = rng.choice((0.1, 0.35, 0.45, 1.0)) * (0.9 + 0.2 * rng.random())
     member.charge(seconds)

@@ -1,4 +1,4 @@
-"""Members of one simulated group run commands in both ways that a server has, so that their digests compare the two."""
+"""Runs the fast command path on half of the simulated nodes, so that digests compare it with the general path."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ ROOM: Final = 1 << 30
 
 
 class ByBytes(StateMachine):
-    """Runs independent commands from their bytes, by :mod:`raftkv.fast` where that can; all others as its base does."""
+    """Runs plain groups from their bytes, through :mod:`raftkv.fast` where possible. Other groups use the
+    base class.
+    """
 
     def _apply_group(self, context: Context, group: Group, commands: list[Argv], ordinal: int) -> GroupResult:
         if group.kind != PLAIN or group.run is not None:
@@ -26,6 +28,6 @@ class ByBytes(StateMachine):
 
 
 def machine_of(node_id: str, digest_interval: int) -> StateMachine:
-    """Every second member has the one, the others the other."""
+    """Return a fast-path state machine for odd-numbered nodes, and the general one for the rest."""
     kind = ByBytes if int(node_id[1:]) % 2 else StateMachine
     return kind(digest_interval=digest_interval)

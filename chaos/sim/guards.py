@@ -1,7 +1,7 @@
-"""Switches that turn one guard of the consensus layer off, for the simulation only: it must be able to fail.
+"""Switches that disable individual consensus guards, to prove that the simulator can detect the resulting bugs.
 
-Each replaces one method or property by what the code would be without the guard. :data:`GUARDS` says what the guard
-stops; ``tests/simulation`` shows, for each, a profile and seeds in which the simulation finds the violation.
+Each switch replaces methods or properties with their unguarded versions. :data:`GUARDS` describes what each guard
+prevents. For each, ``tests/simulation`` has a profile and seeds with which the simulator finds the violation.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ Replacement = tuple[type, str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """What it stops, and what stands in its place when it is off."""
+    """The failure that a guard prevents, and the patches that disable the guard."""
 
     stops: str
     replacements: tuple[Replacement, ...]
@@ -185,7 +185,7 @@ def _under_the_old_id(self: DataDirectory, new_disk_id: str, notes: bytes) -> st
 
 GUARDS: Final[dict[str, Guard]] = {
     "fsync": Guard(
-        "what was acknowledged from memory is lost with the power",
+        "entries acknowledged from memory are lost in a power cut",
         (
             (TimedLog, "durable_sequence", property(lambda log: log.sequence)),
             (TimedLog, "durable_index", property(lambda log: log.last_index)),
@@ -193,29 +193,29 @@ GUARDS: Final[dict[str, Guard]] = {
         ),
     ),
     "follower-durability": Guard(
-        "a follower acknowledges what it may forget", ((DurabilityGuard, "reply", _reply_at_once),)
+        "a follower acknowledges entries that are not durable", ((DurabilityGuard, "reply", _reply_at_once),)
     ),
     "leader-durability": Guard(
         "a leader counts its own copy of an entry before it is on its disk",
         ((DurabilityGuard, "_pass_on", _count_own_copy_at_once),),
     ),
     "alone-first-entry": Guard(
-        "a node that votes alone commits its first entry from memory",
+        "a sole voter commits its first entry from memory",
         ((DurabilityGuard, "elected", lambda _self: None),),
     ),
     "vote-sync": Guard(
-        "a vote is forgotten and given again", ((JournalAdapter, "setCurrentTerm", _set_term_unsynced),)
+        "a vote is forgotten and cast again", ((JournalAdapter, "setCurrentTerm", _set_term_unsynced),)
     ),
     "acknowledged-term": Guard(
-        "what was acknowledged to an earlier leadership of the same node counts once its log is durable",
+        "acknowledgements from the leader's earlier term count once its log is durable",
         ((DurabilityGuard, "on_durable", _pass_on_in_any_term), (DurabilityGuard, "acknowledged", _keep_acknowledged)),
     ),
     "stale-replies": Guard(
-        "an acknowledgement of an older leadership counts in this one",
+        "an acknowledgement from an earlier term counts in the current one",
         ((Replication, "on_reply", _believe_every_reply),),
     ),
     "truncation": Guard(
-        "a late append cuts entries that match and were acknowledged", ((AppendGuard, "_compare", _truncate_always),)
+        "a late append truncates entries that match and were acknowledged", ((AppendGuard, "_compare", _truncate_always),)
     ),
     "commit-clip": Guard(
         "a tail that was never compared with the leader's is committed", ((AppendGuard, "_agree", _agree_unclipped),)
@@ -232,19 +232,19 @@ GUARDS: Final[dict[str, Guard]] = {
         ),
     ),
     "stickiness": Guard(
-        "a node that cannot hear the leader deposes it",
+        "a node that has lost contact with the leader deposes it",
         ((ElectionGuard, "on_pre_vote", _grant_always), (ElectionGuard, "hears_leader", property(lambda _: False))),
     ),
-    "vote-count": Guard("a repeated message is a second vote", ((ElectionGuard, "on_vote", _count_every_vote),)),
+    "vote-count": Guard("a repeated message counts as a second vote", ((ElectionGuard, "on_vote", _count_every_vote),)),
     "term-notice": Guard(
-        "a node with a higher term stays outside", ((ElectionGuard, "on_term_notice", _no_term_notice),)
+        "a node with a higher term cannot rejoin", ((ElectionGuard, "on_term_notice", _no_term_notice),)
     ),
     "snapshot-newer": Guard(
-        "an older snapshot takes the place of acknowledged entries",
+        "an older snapshot replaces acknowledged entries",
         ((SnapshotReceiver, "_is_needed", lambda _self, _index, _term: True),),
     ),
     "snapshot-durable": Guard(
-        "a snapshot takes the place of log and state before its file is on the disk",
+        "a snapshot replaces log and state before its file is on the disk",
         ((IncomingSnapshot, "sync", lambda _self: None),),
     ),
     "read-majority": Guard("a deposed leader answers reads", ((ReadIndex, "_confirm", _confirm_at_once),)),
@@ -252,7 +252,7 @@ GUARDS: Final[dict[str, Guard]] = {
         "a new leader reads before it knows what is committed", ((ReadIndex, "_start_round", _start_without_own_entry),)
     ),
     "read-bound": Guard(
-        "a node that is cut off goes on with bounded reads",
+        "a node that is cut off keeps serving bounded reads",
         ((Gates, "_bounded", lambda self, _bound_s, done: self._local(done)),),
     ),
     "read-token": Guard(
@@ -260,19 +260,19 @@ GUARDS: Final[dict[str, Guard]] = {
         ((Gates, "_at_least", lambda self, _index, done: done(self._now_ms, None)),),
     ),
     "expiry-log": Guard(
-        "a read shows by the clock that a key is gone, and a write that was on its way brings the key back",
+        "a read sees a key as expired by the local clock, and a write in flight brings the key back",
         ((Keyspace, "meet", lambda _self, _at_ms: None),),
     ),
     "expiry-time": Guard(
-        "each leader goes by its own date: keys go early or late by the difference of two clocks",
+        "each leader uses its own wall clock, so keys expire early or late by the clock skew",
         ((LeaderTime, "_heard", _know_better),),
     ),
     "lease-margin": Guard(
-        "a leader with a slow clock reads when its voters are free already",
+        "a leader with a slow clock serves reads after its voters may vote again",
         ((Lease, "length_s", property(lambda self: self._core.timing.election_min_s)),),
     ),
     "lease-transfer": Guard(
-        "a leader that handed over reads while its successor writes", ((Lease, "give_up", lambda _self: None),)
+        "a leader that transferred leadership serves reads while its successor writes", ((Lease, "give_up", lambda _self: None),)
     ),
     "lease-restart": Guard(
         "a voter that restarted helps to elect another leader during a lease",
@@ -283,10 +283,10 @@ GUARDS: Final[dict[str, Guard]] = {
         ((Membership, "_leads_surely", True),),
     ),
     "member-rollback": Guard(
-        "a node acts by a configuration that was truncated", ((Membership, "truncated", lambda _self, _index: None),)
+        "a node uses a configuration that was truncated", ((Membership, "truncated", lambda _self, _index: None),)
     ),
     "member-one-change": Guard(
-        "a second change of the voters begins while nobody else may know of the first", ((Membership, "busy", False),)
+        "a second change of the voters begins before the first is committed", ((Membership, "busy", False),)
     ),
     "member-snapshot": Guard(
         "a snapshot hands out a configuration that may never be committed",
@@ -297,26 +297,26 @@ GUARDS: Final[dict[str, Guard]] = {
         ((Membership, "_check_leader", lambda _self, _removed: None),),
     ),
     "member-disk": Guard(
-        "a node that lost its disk passes for the one it was",
+        "a node that lost its disk is accepted as the same member",
         ((Membership, "admit", lambda *_: ""),),
     ),
     "member-reply": Guard(
-        "an acknowledgement of a member's former life keeps from its new one what it lacks",
+        "an acknowledgement from a member's earlier incarnation hides entries that the new one lacks",
         ((Replication, "on_reply", _believe_a_former_life),),
     ),
     "member-vote": Guard(
-        "who is no member, or not yet a voter, campaigns and counts itself", ((Core, "use", _vote_always),)
+        "a non-member or a learner campaigns and counts itself", ((Core, "use", _vote_always),)
     ),
     "repair-learner": Guard(
         "a node whose disk was damaged is a voter again at once",
         ((Configuration, "_readmitted", _a_voter_at_once),),
     ),
     "repair-disk": Guard(
-        "a node whose disk was damaged begins empty, and says nothing of it",
+        "a node whose disk was damaged restarts empty under its old disk id",
         ((DataDirectory, "set_aside", _under_the_old_id),),
     ),
     "lost-log": Guard(
-        "a node whose log was removed, or changed for an older one, says nothing of it",
+        "a node whose log was removed, or replaced by an older one, does not report the loss",
         ((DataDirectory, "lost_log", ""),),
     ),
     "repair-strangers": Guard(
@@ -324,19 +324,19 @@ GUARDS: Final[dict[str, Guard]] = {
         ((Membership, "_look_again", lambda _self: None),),
     ),
     "repair-own": Guard(
-        "a node whose disk was damaged votes by a configuration of its former life, which it finds in the log that it is sent",
+        "a node whose disk was damaged votes under a replayed configuration that names its earlier incarnation",
         ((Core, "is_own", lambda _self, _disk: True),),
     ),
     "repair-standing": Guard(
-        "a node whose disk was damaged is let in for a place that is not committed, and has no vote",
+        "a node whose disk was damaged is admitted because of an uncommitted configuration in which it has no vote",
         ((Membership, "standing", Membership.index),),
     ),
     "stall": Guard(
-        "a leader whose disk does not answer stays in office, and nothing is committed",
+        "a leader with a stalled disk remains the leader, and nothing is committed",
         ((StallGuard, "tick", lambda _self: None),),
     ),
     "pulse": Guard(
-        "who works at a long command is taken for dead",
+        "a node that is running a long command is considered dead",
         ((Pulse, "beat", lambda _self, _worked_s, _send: None),),
     ),
     "sessions": Guard("a write that is repeated is applied again", ((Sessions, "find", _run_again),)),
@@ -345,7 +345,7 @@ GUARDS: Final[dict[str, Guard]] = {
 
 @contextmanager
 def switched_off(names: Iterable[str]) -> Iterator[None]:
-    """Inside, the guards of these names do not act."""
+    """Disable the named guards inside the ``with`` block."""
     with ExitStack() as stack:
         for name in names:
             for owner, attribute, replacement in GUARDS[name].replacements:

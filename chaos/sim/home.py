@@ -1,4 +1,4 @@
-"""What a server puts around a replica for forwarded writes, and clients that wait for elements or messages: the production code."""
+"""Runs the production server components for write forwarding, blocking commands and pub/sub on a simulated node."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ STEP_S: Final = 0.1
 
 
 class Home:
-    """Of one life of a node. Implements :class:`raftkv.server.waits.teller.Office`, and the links of channels."""
+    """The server layer of one node incarnation. Implements LeadershipView, and the links that pub/sub uses."""
 
     def __init__(self, member: Node, network: Network, send: Callable[[str, Message], bool]) -> None:
         self._member = member
@@ -32,7 +32,7 @@ class Home:
         self._network = network
         self._send = send
         self._inbound: dict[str, int] = {}
-        """The epoch of the connection that each node has made to this one."""
+        """The epoch of each peer's inbound connection."""
         self.forwarder = Forwarding(member, lambda peer: self.supports(peer, V3), self.send).forwarder
         self.pubsub = PubSub(Others(self, lambda: self._inbound, member.later))
         member.machine.publish = self.pubsub.published_here
@@ -47,7 +47,7 @@ class Home:
         )
 
     def start(self) -> None:
-        """The replica is there."""
+        """Start the periodic step. The replica must already exist."""
         self._member.later(STEP_S, self._step)
 
     def _step(self) -> None:
@@ -62,7 +62,7 @@ class Home:
 
     # ------------------------------------------------------------ as a server's links
     def accept(self, peer: str) -> None:
-        """A connection from a node takes the place of its last one."""
+        """Accept a connection from ``peer``, replacing its previous one."""
         if self._inbound.pop(peer, None) is not None:
             self.on_link(peer, up=False)
         self._inbound[peer] = self._network.links[peer, self._member.id].epoch
@@ -85,7 +85,7 @@ class Home:
         return self.send(peer, data)
 
     def on_link(self, peer: str, *, up: bool) -> None:
-        """A connection to a node, or from it, came or went."""
+        """Handle a connection to or from ``peer`` opening or closing."""
         self.forwarder.on_link(peer, up)
         self.pubsub.others.on_link(peer, up)
         if up:
@@ -115,7 +115,7 @@ class Home:
         entry = header(member.machine.stamp_ms, LATEST) + encode_group(group)
         member.later(0.0, member.replica.propose, entry, done)
 
-    # ------------------------------------------------------------ Office
+    # ------------------------------------------------------------ LeadershipView
     @property
     def term(self) -> int:
         return self._member.replica.core.term

@@ -1,13 +1,14 @@
-"""Clients that wait for elements, at nodes that come and go: no element is lost, and none is given to two.
+"""The blocking workload: no list element may be lost or delivered twice while nodes fail.
 
-*Pushers* put numbered elements into a list, *takers* wait for them with BLPOP and BRPOP at any node. A taker hangs up now
-and then, and goes elsewhere when its node ends. In the end each element that was acknowledged was given to one taker, or is
-still there; and nothing is there while somebody waits. No timeout ends early, or later than a request may take.
-Some pushes are scripts that push a decoy first and take it back: nobody is served in between.
+Producers push numbered elements to a list, and consumers wait for them with BLPOP and BRPOP on any node. A consumer
+sometimes disconnects, and reconnects elsewhere when its node crashes. At the end, each acknowledged element must have
+been delivered once or still be in the list, and the list must be empty if any client is blocked. No timeout may fire
+early, or later than the request timeout allows. Some pushes are scripts that push a decoy and overwrite it, which no
+consumer may see.
 
-Caveat: who gives an element says so in the same moment. If nobody can hear that, and the node ends before it is heard, the
-element is given again. And if all who could hear a node end with it, nobody knows whether it has given what was on its way:
-that does not go back.
+Caveats. A node notifies its peers as it delivers an element. If it is partitioned and crashes before they are notified,
+the element is delivered again. If a node crashes together with every peer connected to it, the fate of its undelivered
+elements is unknown, and they are not requeued.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ from raftkv.server.waits import Answer, Wish
 KEY: Final = b"jobs"
 PATIENCE_MS: Final = (0, 0, 5, 100, 300)
 LOOK_S: Final = 0.05
-"""A taker notices so soon that its node has ended."""
+"""The interval at which a consumer checks whether its node has crashed."""
 HANG_UP: Final = (0.0, 0.0, 0.2)
-"""How likely it hangs up at each look and after each answer; one of these for a command."""
+"""The probability of disconnecting at each check and after each reply. One is picked per command."""
 SLACK_S: Final = 0.1
-"""Of timeouts."""
+"""The tolerance for timeouts."""
 CALM_S: Final = 2.0
-"""So long after the storm a timeout does not wait for a leader any more."""
+"""This long after the faults end, a timeout may no longer be delayed by a missing leader."""
 PUSHES: Final = (
     (b"RPUSH",),
     (b"EVAL", b"redis.call('RPUSH', KEYS[1], 'decoy') return redis.call('LSET', KEYS[1], -1, ARGV[1])", b"1"),
@@ -44,26 +45,26 @@ TAKERS_PER_PUSHER: Final = 2
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """An element, as a taker got it."""
+    """The delivery of an element to a consumer."""
 
     taker: str
     member: Member
     life: int
     was_heard: bool
-    """Others could hear its node."""
+    """Whether the delivering node could reach all its peers."""
 
     def may_be_given_again(self) -> bool:
-        """Nobody knows of it."""
+        """Return whether the node crashed before its peers could learn of the delivery."""
         return not self.was_heard and self.member.incarnation != self.life
 
 
 @dataclass(slots=True)
 class Jobs:
-    """All elements."""
+    """Tracks which elements were pushed and delivered."""
 
     takers: int
     pushed: dict[bytes, bool] = field(default_factory=dict)
-    """Whether each is acknowledged."""
+    """For each element, whether its push was acknowledged."""
     given: dict[bytes, Given] = field(default_factory=dict)
     connections: int = 0
 
@@ -77,7 +78,7 @@ class Jobs:
         self.given[element] = given
 
     def judge(self, member: Member) -> None:
-        """In the end, with the state of a node."""
+        """Check the final state of ``member`` against the pushes and deliveries."""
         found: Any = member.look([b"LRANGE", KEY, b"0", b"-1"], member.machine.stamp_ms)
         if found and len(member.machine.waiting):
             raise Violation("not given", f"{found[:3]} are there, and {len(member.machine.waiting)} clients wait")
@@ -98,7 +99,7 @@ class Jobs:
 
 
 class Pusher(Asking):
-    """Pushes one element after the other."""
+    """Pushes numbered elements, one at a time."""
 
     def __init__(self, world: Scene, name: str, jobs: Jobs) -> None:
         super().__init__(world, name)
@@ -138,13 +139,13 @@ class Pusher(Asking):
 
 
 class Taker(Asking):
-    """Waits for an element, takes it, and waits again. It never stops."""
+    """Blocks for one element after another, and never stops."""
 
     def __init__(self, world: Scene, name: str, jobs: Jobs) -> None:
         super().__init__(world, name)
         self.jobs = jobs
         self._seat: tuple[Member, int, int] | None = None
-        """Where it is connected: a node, in which life, and its number there."""
+        """The current connection: node, node incarnation and connection id."""
         self._wish: Wish | None = None
         self._since = self._hang_up = 0.0
 
@@ -184,7 +185,7 @@ class Taker(Asking):
         return True
 
     def _look(self, wish: Wish) -> None:
-        """Whether its node is still there, and worth waiting at."""
+        """Check for a crashed node or an overdue timeout, and sometimes disconnect."""
         world, now = self.world, self.world.scheduler.now
         if wish is not self._wish or self._seat is None:
             return
@@ -213,7 +214,7 @@ def _nothing() -> None:
 
 
 def jobs_of(world: Scene, pushers: int) -> tuple[Jobs, list[Asking]]:
-    """So many pushers, and takers for each."""
+    """Return the tracker and the clients: the given number of producers, and several consumers for each."""
     jobs = Jobs(TAKERS_PER_PUSHER * pushers)
     found: list[Asking] = [Pusher(world, f"pusher-{number}", jobs) for number in range(pushers)]
     return jobs, found + [Taker(world, f"taker-{number}", jobs) for number in range(jobs.takers)]

@@ -1,6 +1,6 @@
-"""What clients of a simulated group know, and the last judgement: a node's state against all of it.
+"""The history that simulated clients have observed, and the final check of a node's state against it.
 
-Every key is such that what is observed of it is a number that may only grow (:mod:`chaos.sim.clients`).
+Every key's observed value is a monotonically increasing number (:mod:`chaos.sim.clients`).
 """
 
 from __future__ import annotations
@@ -15,30 +15,30 @@ from chaos.sim.member import Member
 
 @dataclass(slots=True)
 class Key:
-    """What is known of a key whose observations only grow."""
+    """The known bounds on a key's monotonically increasing value."""
 
     floor: int = 0
-    """Acknowledged or read: no later read may be below."""
+    """The highest value acknowledged or read. No later read may return less."""
     ceiling: int = 0
-    """Asked for: no read may be above."""
+    """The highest value requested. No read may return more."""
     risen: list[tuple[float, int]] = field(default_factory=list)
-    """When the floor rose, and to what, ascending."""
+    """The (time, value) of each increase of the floor, in order."""
 
     def rise(self, now: float, value: int) -> None:
-        """``value`` was acknowledged or read."""
+        """Raise the floor to ``value``, which was acknowledged or read."""
         if value > self.floor:
             self.floor = value
             self.risen.append((now, value))
 
     def floor_at(self, time: float) -> int:
-        """What the floor was at an earlier time."""
+        """Return the floor as of an earlier time."""
         place = bisect_right(self.risen, time, key=lambda one: one[0])
         return self.risen[place - 1][1] if place else 0
 
 
 @dataclass(slots=True)
 class Appended:
-    """An element of a list, in the order of asking."""
+    """An element that a client tried to append to a list. Kept in request order."""
 
     token: bytes
     acknowledged: bool = False
@@ -46,28 +46,28 @@ class Appended:
 
 @dataclass(slots=True)
 class History:
-    """All that clients know."""
+    """Everything that the clients have requested and observed."""
 
     keys: dict[bytes, Key] = field(default_factory=dict)
     lists: dict[bytes, list[Appended]] = field(default_factory=dict)
     counted: dict[int, str] = field(default_factory=dict)
-    """Answers of the counter, and who got them: each is given once."""
+    """Maps each INCR reply to the client that got it. No value may be returned twice."""
     acknowledged: int = 0
     unknown: int = 0
     refused: int = 0
     reads: int = 0
     seen: dict[tuple[str, int, bytes], int] = field(default_factory=dict)
-    """What the state of (node, life) had of a key when it was read last: no later read there may be below."""
+    """The last value read per (node, incarnation, key). No later read there may return less."""
     last_acknowledged_s: float = 0.0
-    """When the newest acknowledgement came."""
+    """The time of the latest acknowledgement."""
 
     def key(self, name: bytes) -> Key:
-        """The key's record, made when it is first asked for."""
+        """Return the key's bounds, creating them on first use."""
         return self.keys.setdefault(name, Key())
 
 
 def judge(history: History, member: Member) -> None:
-    """At the end, the state of a node against everything that clients know."""
+    """Check the final state of ``member`` against the clients' history."""
 
     def value(*words: bytes) -> Any:
         return member.look(list(words), member.machine.stamp_ms)
@@ -82,7 +82,7 @@ def judge(history: History, member: Member) -> None:
 
 
 def judge_list(name: bytes, asked: list[Appended], found: object) -> None:
-    """Everything acknowledged is there, in order, and nothing twice."""
+    """Check that the list holds every acknowledged element once and in order, and nothing that was never sent."""
     assert isinstance(found, list)
     tokens = [bytes(one).rstrip(b".") for one in found]
     if len(set(tokens)) != len(tokens):

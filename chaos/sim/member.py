@@ -1,7 +1,7 @@
-"""One simulated node: the production replica, state machine, log and snapshot store on simulated surroundings.
+"""One simulated node: the production replica, state machine, log and snapshot store in a simulated environment.
 
-It does what :class:`raftkv.consensus.node.RaftNode` does on an event loop: ticks, group commit, commit notices,
-leadership transfer. A sync inside a handler keeps the node busy for as long as it takes.
+This is the counterpart of :class:`raftkv.consensus.node.RaftNode`: it drives ticks, group commit, commit notices and
+leadership transfer. A sync inside a handler keeps the node busy for its duration.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ from raftkv.versions import LATEST
 
 TICK_S: Final = 0.02
 COALESCE_S: Final = 0.0001
-"""After a message the node ticks this much later, once for all that arrived meanwhile."""
+"""The delay between a message and the next tick, so that one tick covers all messages that arrive meanwhile."""
 COMMIT_NOTICE_S: Final = 0.002
 TOIL_S: Final = (0.3, 4.0)
-"""How long an entry takes that is long work."""
+"""The range of durations of a long command."""
 DIGEST_INTERVAL: Final = 64
 WALL_EPOCH_MS: Final = 1_700_000_000_000
 ANY_FILE: Final = __file__
 ENGINE_GLOBALS: Final[Any] = vars(seams)["syncobj"]
-"""The engine's module: it takes clock and randomness from there, so both are set anew for each node's step."""
+"""The engine's module. Its clock and random generator are globals, so they are set for each node's step."""
 
 
 _durable_index: Final = vars(Log)["durable_index"].fget
@@ -63,10 +63,10 @@ _durable_sequence: Final = vars(Log)["durable_sequence"].fget
 
 
 class Surroundings(Protocol):
-    """What a member finds around itself."""
+    """The parts of the simulation that a node uses."""
 
     label: str
-    """Seeds every generator, with the name of what it is for."""
+    """The seed of every random generator, combined with the name of the generator's purpose."""
     profile: Profile
     timing: Timing
     scheduler: Scheduler
@@ -82,7 +82,7 @@ class Surroundings(Protocol):
 
 
 class SimReplica(Replica):
-    """The production replica, watched."""
+    """The production replica, with checks before each apply."""
 
     member: Member
 
@@ -93,12 +93,12 @@ class SimReplica(Replica):
 
 
 class Member:
-    """One node over all its lives."""
+    """One simulated node, across all its incarnations."""
 
     running: ClassVar[Member | None] = None
     """The node whose code is being run."""
     registers = True
-    """Whether it has a disk of its own and says which, and where it is."""
+    """Whether the node registers a disk id and an address with the cluster."""
 
     def __init__(self, world: Surroundings, node_id: str, peers: list[str]) -> None:
         profile = world.profile
@@ -109,11 +109,11 @@ class Member:
         self.id = node_id
         self.peers = tuple(peers)
         self.generation = 1
-        """Of its disk."""
+        """The number of the node's current disk."""
         self.address = f"{node_id}:1" if self.registers else ""
         self.joins = False
         self.wiped = False
-        """It came back with an empty disk under its old id: it must stop."""
+        """Whether the node came back with an empty disk under its old id, in which case it must halt."""
         self.rng = Random(f"{world.label}/{node_id}")  # noqa: S311 -- seeded on purpose
         self.disk = self._new_disk(f"{world.label}/{node_id}/disk")
         self.progress = ProgressFile()
@@ -122,21 +122,21 @@ class Member:
         self.busy_until = self._charged_s = 0.0
         self.slow_disk = 1.0
         self.disk_faulted = False
-        """A halt is no surprise: its disk was made to fail in this life."""
+        """Whether a disk failure was injected in this incarnation, so that a halt is expected."""
         self.rotten = False
-        """What was durable on its disk was damaged in this life: it may stop. Its next one begins with a repair."""
+        """Whether durable data was corrupted in this incarnation. The node may halt, and repairs itself on restart."""
         self.rate = 1.0 + (2 * self.rng.random() - 1) * profile.clock_rate
         self._rate_since = (0.0, 0.0)
-        """(virtual time, monotonic time) from which the rate counts."""
+        """The (virtual time, monotonic time) at which the current clock rate took effect."""
         self.snapshots = 0
-        """How many it has written, in all its lives."""
+        """The number of snapshots written across all incarnations."""
         self.wall_offset_ms = self.rng.randrange(-profile.skew_ms, profile.skew_ms)
         self.replica: SimReplica
         self.machine: StateMachine
         self.log: TimedLog
         self.serving: Serving
         self.home: Home
-        """Only where clients wait for elements or messages."""
+        """Set only in profiles that use forwarding, blocking commands or pub/sub."""
         self.met: dict[bytes, int] = {}
         self.unwitnessed: list[bytes] = []
         self.waiting: dict[int, Done] = {}
@@ -155,17 +155,19 @@ class Member:
 
     @property
     def former(self) -> tuple[str, ...]:
-        """Ids that its disk had before what it held was damaged."""
+        """The disk ids that this node had before disk corruption."""
         return self.replica.core.former
 
     @property
     def key(self) -> str:
-        """Names it and its disk: with another disk it is another node, which promised nothing yet."""
+        """Identifies the node and its disk. With a new disk it counts as a new node, with no votes or
+        acknowledgements.
+        """
         return f"{self.id}/{self.generation}"
 
-    # -- life
+    # -- lifecycle
     def renew(self, *, joins: bool) -> None:
-        """An empty disk in the place of its own, while it is down."""
+        """Replace the node's disk with an empty one, while the node is down."""
         self.generation += 1
         self.joins = joins
         self.wiped = self.rotten = False
@@ -179,35 +181,35 @@ class Member:
         return disk
 
     def move(self) -> None:
-        """From its next start on it is found somewhere else."""
+        """Change the node's address, effective at its next start."""
         host, _, port = self.address.partition(":")
         self.address = f"{host}:{int(port) + 1}"
 
     @property
     def belongs(self) -> bool:
-        """Whether it takes itself for a member: as a server, it refuses at once what it is asked for otherwise."""
+        """Whether the node considers itself a member. A real server refuses requests immediately otherwise."""
         return not self.registers or self.replica.membership.latest.get(self.id) is not None
 
     def meet(self, other: Station) -> str:
-        """``other`` dials or answers: why it is not admitted, or nothing."""
+        """Run the handshake with ``other``. Return why it is refused, or an empty string."""
         if not self.registers:
             return ""
         standing = other.replica.membership.standing
         return self.replica.membership.greet(other.id, other.disk_id, other.address, standing, other.former)
 
     def _on_configuration(self, configuration: Configuration) -> None:
-        """As the real links: to a new member they begin anew, with a handshake."""
+        """Reconnect to new members with a fresh handshake, as the real links do."""
         for peer in configuration.ids:
             if peer not in self._linked_for and peer != self.id:
                 self.later(0.0, self.world.network.redial, self.id, peer)
         self._linked_for = configuration.ids
 
     def refused(self, peer: str, verdict: str) -> None:
-        """Another node says that this one has no place in the group."""
+        """Handle a peer's refusal to admit this node."""
         self.call(self.replica.membership.refused, peer, verdict)
 
     def dials(self, peer: str) -> bool:
-        """Whether it wants to talk to that node by itself."""
+        """Return whether this node dials ``peer`` on its own initiative."""
         if not self.registers:
             return True
         known = self.replica.membership.latest.ids
@@ -231,7 +233,7 @@ class Member:
         except (OSError, DirectoryError):
             if not self.disk.full:
                 raise
-            self.up = False  # refuses to start, rightly; somebody tries again
+            self.up = False  # correctly refuses to start on a full disk; retried later
             self.world.plan_restart(self, 0.5)
         except PersistenceError as error:
             raise Violation("recovery", f"{self.id} cannot be started: {error}") from error
@@ -285,7 +287,7 @@ class Member:
         )
         self.replica.membership.on_stranger = self._on_stranger
         known = self.replica.membership.latest.ids
-        # One that has lost the log with the members dials all of whom it knows otherwise, as members.
+        # A node that lost its member list with its log dials every node that it knows of.
         self._linked_for = known if known or not directory.repairs else tuple(world.members)
         if self.registers:
             self.replica.membership.on_change = self._on_configuration
@@ -296,7 +298,7 @@ class Member:
         world.checks.booted(self)
 
     def _open_sound(self, directory: DataDirectory, options: LogOptions) -> tuple[TimedLog, SnapshotStore]:
-        """As the server does, damage is set aside, and the node begins anew with a disk of another id."""
+        """Open the log and snapshots. Like the server, quarantine corrupt data and restart under a new disk id."""
 
         def opened() -> tuple[TimedLog, SnapshotStore]:
             own = replace(options, salt=zlib.crc32(directory.disk_id.encode()))
@@ -313,7 +315,7 @@ class Member:
             return opened()
         except UnsoundError as damage:
             if not self.registers:
-                raise  # nobody knows it by its disk: it cannot come back as another one
+                raise  # without a registered disk id, the node cannot be readmitted
             self.world.note("damaged", self.id, str(damage))
             self.generation += 1
             directory.set_aside(self.key, str(damage).encode())
@@ -327,7 +329,7 @@ class Member:
         self.later(0.0, self.world.network.redial, peer, self.id)
 
     def crash(self, *, power: bool) -> None:
-        """The process ends without a word; with ``power`` the disk loses what was not synced."""
+        """Kill the process. With ``power``, the disk also loses unsynced data."""
         self.up = False
         self.incarnation += 1
         if power:
@@ -342,11 +344,11 @@ class Member:
             self.scheduler.after(0.001 + 0.02 * self.rng.random(), done, None, error)
 
     def durable_index(self) -> int:
-        """Up to where a power cut now would leave the log, whatever a guard that was switched off pretends."""
+        """Return the last index that would survive a power cut now, even if a disabled guard reports otherwise."""
         return int(_durable_index(self.log))
 
     def durable_sequence(self) -> int:
-        """How many records a power cut now would leave, as :meth:`durable_index`."""
+        """Return the number of records that would survive a power cut now, as in :meth:`durable_index`."""
         return int(_durable_sequence(self.log))
 
     # -- time
@@ -358,25 +360,25 @@ class Member:
         return WALL_EPOCH_MS + int(1000 * self.monotonic()) + self.wall_offset_ms
 
     def run_clock(self, rate: float) -> None:
-        """From now on this node's clock runs so fast."""
+        """Set the rate of this node's clock."""
         self._rate_since = (self.scheduler.now, self.monotonic())
         self.rate = rate
 
     def fsync_s(self) -> float:
-        """How long the next sync takes."""
+        """Return the duration of the next sync."""
         return self.world.profile.fsync_s * self.slow_disk * (0.5 + self.rng.random())
 
     def snapshot_s(self) -> float:
-        """How long it takes to write the next snapshot."""
+        """Return the duration of the next snapshot write."""
         return 0.002 + self.rng.random() * 0.2
 
     def charge(self, seconds: float) -> None:
-        """The event loop is busy for so long."""
+        """Keep the event loop busy for ``seconds``."""
         self.busy_until = max(self.busy_until, self.scheduler.now) + seconds
         self._charged_s += seconds
 
     def toil(self, entry: bytes) -> None:
-        """Now and then an entry is long work, the same on every node; its pulse goes on meanwhile."""
+        """Make some entries slow to apply, the same ones on every node. The heartbeat thread runs meanwhile."""
         profile = self.world.profile
         if not profile.toil or zlib.crc32(entry) >= profile.toil * 2**32:
             return
@@ -384,7 +386,7 @@ class Member:
         self._beat(self.incarnation)
 
     def _beat(self, incarnation: int) -> None:
-        """As the thread beside the loop does."""
+        """Simulate the heartbeat thread while the event loop is busy."""
         if incarnation == self.incarnation and self.up and self.scheduler.now < self.busy_until:
             self.replica.pulse.beat(self.scheduler.now, self._send_beside)
             self.scheduler.after(self.world.timing.heartbeat_s, self._beat, incarnation)
@@ -395,11 +397,11 @@ class Member:
 
     @property
     def stood_s(self) -> float:
-        """How long its event loop has been busy until now."""
+        """The total time that the event loop has been blocked so far."""
         return self._charged_s - max(0.0, self.busy_until - self.scheduler.now)
 
     def aside(self, work: Callable[[], None]) -> Callable[[], bool]:
-        """What would run on a thread: it ends a sync later, and raises what it raised when it is asked."""
+        """Simulate background work: it finishes one sync later, and the returned function re-raises its error."""
         ended: list[OSError | None] = []
 
         def run() -> None:
@@ -420,7 +422,7 @@ class Member:
 
     # -- events
     def call(self, work: Callable[..., Any], *args: object) -> None:
-        """Run the node's code, as this node: its clock, its generator, its power."""
+        """Run ``work`` as this node, with its clock and random generator, and handle a power cut or kill inside it."""
         ENGINE_GLOBALS.monotonicTime = self.monotonic
         ENGINE_GLOBALS.random = self.rng
         Member.running = self
@@ -436,7 +438,7 @@ class Member:
             self.world.checks.after(self)
 
     def later(self, delay_s: float, work: Callable[..., Any], *args: object) -> None:
-        """Run the node's code later, unless the process has ended by then."""
+        """Run ``work`` as this node after a delay, unless the node has crashed by then."""
         self.scheduler.after(delay_s, self._run_later, self.incarnation, work, args)
 
     def _run_later(self, incarnation: int, work: Callable[..., Any], args: tuple[Any, ...]) -> None:
@@ -448,7 +450,7 @@ class Member:
         self.call(work, *args)
 
     def deliver(self, link: Link, epoch: int, incarnation: int, message: Message) -> None:
-        """A message arrives, if both the process and the connection that it was sent to still live."""
+        """Deliver a message, unless the target process or the connection has ended since it was sent."""
         world = self.world
         if incarnation != self.incarnation or not self.up or epoch < link.lost_before:
             return
@@ -497,15 +499,15 @@ class Member:
 
     @property
     def knows_time(self) -> bool:
-        """As a leader it goes on from the last one's time, and not from its own date."""
+        """Whether, as leader, this node continues the previous leader's time instead of using its own wall clock."""
         return self.serving.time.is_known
 
     def keep_time(self) -> None:
-        """Some of a server's housekeeping."""
+        """Run the server's periodic timekeeping."""
         self.serving.keep_time()
 
     def link(self, peer: str, *, up: bool) -> None:
-        """The connection on which this node sends to ``peer`` came or went."""
+        """Handle the outbound connection to ``peer`` opening or closing."""
         replication = self.replica.replication
         self.call(replication.link_up if up else replication.link_down, peer)
         if self.profile.has_homes:
@@ -519,7 +521,7 @@ class Member:
         self.world.checks.sent(self, peer, message)
         return self.world.network.send(self.id, peer, message)
 
-    # -- what a server does
+    # -- server operations
     def _remember(self, done: Done) -> Done:
         self._asked += 1
         number, incarnation = self._asked, self.incarnation
@@ -532,21 +534,21 @@ class Member:
         return answer
 
     def propose(self, group: bytes, done: Done) -> None:
-        """Order a batch of one group; ``done`` gets the group's result, later, or an error."""
+        """Propose an entry with one group. ``done`` later gets the group's result or an error."""
         answer = self._remember(done)
 
         def applied(result: Any, error: RaftKVError | None) -> None:
             answer(None if error is not None else result[0], error)
 
-        stamp_ms = self.serving.time.wall_ms() if self.replica.core.is_leader else 0  # it is refused elsewhere
+        stamp_ms = self.serving.time.wall_ms() if self.replica.core.is_leader else 0  # a non-leader refuses the entry anyway
         self.call(self.replica.propose, header(stamp_ms, LATEST) + group, applied)
 
     def read(self, command: list[bytes], done: Done, consistency: Consistency = LINEARIZABLE) -> None:
-        """A read; ``done`` gets the reply, later, or an error."""
+        """Run a read command. ``done`` later gets the reply or an error."""
         self.call(self.serving.read, command, self._remember(done), consistency)
 
     def token(self, done: Done) -> None:
-        """What RAFT.TOKEN answers."""
+        """Simulate RAFT.TOKEN."""
         answer = self._remember(done)
         self.call(self.read_barrier, lambda _, error: answer(self.replica.core.applied, error))
 
@@ -558,7 +560,7 @@ class Member:
         self.replica.reads.await_applied(index, done)
 
     def look(self, command: list[bytes], now_ms: int) -> object:
-        """The reply of a command that does not write, on the state as it is."""
+        """Run a read-only command directly on the current state and return its reply."""
         machine = self.machine
         return machine.run(machine.reading(now_ms, self.rng), 0, [command])[0]
 
@@ -567,7 +569,7 @@ class Member:
             self._propose_own(encode_group(Group(DIGEST, 0, 0, b"", numbers=(index, digest))))
 
     def alarm(self, words: list[bytes]) -> None:
-        """Order an alarm, as the leader."""
+        """Propose an alarm change. Must be called on the leader."""
         self._propose_own(encode_group(alarm_group(words)))
 
     def _propose_own(self, group: bytes) -> None:

@@ -1,13 +1,13 @@
-"""A cache under ``maxmemory``: eviction, refused writes and mass expiry, through every fault of a profile.
+"""The cache workload: eviction, refused writes and mass expiry under ``maxmemory``, during a profile's faults.
 
-The leader's orders come from the production :class:`~raftkv.server.memory.Budget`, one for each life of each node. Checked:
+The leader's eviction orders come from the production :class:`~raftkv.server.memory.Budget`, one per node incarnation.
+The workload reports these violations:
 
-* ``above maxmemory``: no entry leaves the data much above the limit, however much its commands ask for;
-* ``expiry behind``: while expired keys wait to be removed, the number of keys with a deadline does not grow, and at
-  the end none waits;
-* ``memory state``: after each entry, all replicas have the same number of keys and the same state of the limit;
-* ``wrong victim``: unless the policy is an ``allkeys-`` one, an acknowledged key without a deadline stays;
-* ``refused write``: a write that was answered with OOM has not happened.
+* ``above maxmemory``: an entry left memory use far above the limit.
+* ``expiry behind``: the number of keys with a TTL grew while expired keys awaited removal, or some remain at the end.
+* ``memory state``: after an entry, replicas differ in their key count or memory limit state.
+* ``wrong victim``: an acknowledged key without a TTL was evicted under a policy other than ``allkeys-*``.
+* ``refused write``: a write that was refused with OOM took effect.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ from raftkv.server.memory import SLACK_BYTES_MIN, Budget
 from raftkv.versions import LATEST, V4
 
 POLICIES: Final = ("noeviction", "allkeys-lru", "volatile-lru", "allkeys-lfu", "volatile-ttl", "allkeys-random")
-"""One of these a run, by its seed."""
+"""The eviction policies. The seed selects one per run."""
 WIDE_BYTES: Final = 50_000
 WIDE_WRITES: Final = 40
-"""A pipeline of so many wide values is several times the limit."""
+"""A pipeline of this many wide values is several times the memory limit."""
 BURST_KEYS: Final = 3 * WORK_PER_ENTRY // 2
 EXCESS_BYTES_MAX: Final = 3 * SLACK_BYTES_MIN // 2 + 2 * WIDE_BYTES + 2 * 250 * BURST_KEYS
-"""The slack of the ceiling, one transaction, and the ordinary writes of the entries in flight."""
+"""The allowed excess: the limit's slack, one transaction, and the ordinary writes of the entries in flight."""
 LATE_MS: Final = 1000
 ANSWER_S: Final = 0.5
-"""A client sends its next request after so long, also without an answer."""
+"""A client sends its next request after this long, even without a reply."""
 WIDE_SCRIPT: Final = b"redis.call('SETRANGE', KEYS[1], ARGV[1], 'x') return redis.call('PEXPIRE', KEYS[1], ARGV[2])"
 
 
 class MemoryChecks:
-    """Gives each life of each node a budget, and watches the entries that it applies."""
+    """Gives each node incarnation a memory budget, and checks every entry that the node applies."""
 
     def __init__(self, world: Scene) -> None:
         self.world = world
@@ -55,15 +55,15 @@ class MemoryChecks:
         self.refused: list[bytes] = []
         self._budgets: dict[str, tuple[StateMachine, Budget]] = {}
         self._states: dict[int, tuple[str, object]] = {}
-        """By index: who applied the entry first, and what came of it."""
+        """For each index: the node that applied the entry first, and the resulting state."""
 
     def clients(self) -> list[Asking]:
-        """None unless the profile has a limit."""
+        """Return the cache clients, or an empty list if the profile has no memory limit."""
         count = 2 if self.world.profile.maxmemory else 0
         return [CacheClient(self.world, f"cache-{number}", self) for number in range(count)]
 
     def budget_of(self, member: Member) -> Budget:
-        """The budget of the node's present life. Its entries are checked from the first call on."""
+        """Return the budget of the node's current incarnation. The first call starts checking its entries."""
         machine, known = member.machine, self._budgets.get(member.id)
         if known is not None and known[0] is machine:
             return known[1]
@@ -93,7 +93,7 @@ class MemoryChecks:
         return results
 
     def check_final_state(self, leader: Member) -> None:
-        """At the end of the run."""
+        """Check expiry, evictions and refused writes at the end of the run."""
         database, due_ms = leader.machine.keyspace[0], leader.machine.next_expiry_ms
         if self.kept and due_ms is not None and due_ms < leader.serving.time.wall_ms() - LATE_MS:
             raise Violation("expiry behind", f"{leader.id} still holds a key that expired at {due_ms}")
@@ -106,14 +106,14 @@ class MemoryChecks:
 
 
 class CacheClient(Asking):
-    """Sends requests to the leader, as its proposer would: each one an entry, behind the orders of its budget."""
+    """Proposes each request on the leader as one entry, preceded by the budget's orders, as the real proposer does."""
 
     def __init__(self, world: Scene, name: str, checks: MemoryChecks) -> None:
         super().__init__(world, name)
         self._checks = checks
         self._keys = self._requests = 0
         self._planned: list[Callable[[], tuple[int, list[list[bytes]]]]] = []
-        """Requests that follow each other without a pause, so that no tick comes between them."""
+        """Requests to send back to back, so that no tick comes between them."""
 
     def next(self) -> None:
         for member in self.world.members.values():
@@ -133,7 +133,7 @@ class CacheClient(Asking):
         leader.later(0.0, self._propose, leader, *self._planned.pop()(), self._requests)
 
     def _read(self) -> None:
-        """Reads are uses that only one node knows of."""
+        """Read a key on a random node, creating an access that only that node knows about."""
 
         def done(_value: object, error: RaftKVError | None) -> None:
             self.world.history.reads += error is None
@@ -154,7 +154,9 @@ class CacheClient(Asking):
         return PLAIN, [[b"SET", self._key(), b"kept"]]
 
     def _wide(self) -> tuple[int, list[list[bytes]]]:
-        """Copies inherit the deadline, so all of this goes again whatever is refused."""
+        """Build a pipeline of wide values. Copies inherit the TTL, so all of them expire whichever writes are
+        refused.
+        """
         source = self._key()
         copies = [[b"COPY", source, self._key()] for _ in range(WIDE_WRITES)]
         return PLAIN, [[b"SETRANGE", source, b"%d" % WIDE_BYTES, b"x"], [b"PEXPIRE", source, self._life()], *copies]

@@ -1,4 +1,4 @@
-"""All that can happen to a group in a storm, in one table: faults, and what an operator changes meanwhile."""
+"""The table of everything the nemesis can do to a cluster: faults and operator actions."""
 
 from __future__ import annotations
 

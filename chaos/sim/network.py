@@ -1,12 +1,12 @@
-"""Links as TCP gives them to :mod:`raftkv.consensus.links`: one connection a direction, queued, breaking, half open.
+"""Simulates the TCP connections of :mod:`raftkv.consensus.links`: one per direction, with queueing, resets and
+half-open states.
 
-Where a profile limits the bandwidth, bulk waits its turn and takes its time, and what is urgent goes in
-between fragments (:mod:`raftkv.consensus.lanes`). Without a limit nothing ever waits, and everything
-arrives in the order of sending.
+If a profile limits bandwidth, bulk messages queue and take time to send, and urgent messages are interleaved between
+their fragments (:mod:`raftkv.consensus.lanes`). Without a limit nothing queues, and messages arrive in order.
 
-A cut direction holds what is sent (TCP sends again) until it is healed or the connection is given up; what was in
-flight on a broken connection is lost, or arrives late, after messages of the next one. ``loss``, ``duplicates`` and
-``reorder`` go beyond TCP: the messages promise not to rely on it.
+A cut direction holds messages, as TCP retransmission would, until it is healed or the connection times out. Messages in
+flight on a broken connection are lost, or arrive after those of the next connection. ``loss``, ``duplicates`` and
+``reorder`` go beyond TCP, because the protocol claims not to rely on its guarantees.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from raftkv.consensus.links import REDIAL_MAX_S, REDIAL_MIN_S
 from raftkv.consensus.messages import FRAGMENT_BYTES, AppendEntries, Message, SnapshotChunk
 
 HELD_MAX: Final = 20_000
-"""Messages that a cut connection holds; more are refused as by a full buffer."""
+"""The number of messages that a cut connection holds. Further sends fail, as with a full buffer."""
 JAMMED_S: Final = 0.3
-"""A connection that is so far behind when the network heals is given up."""
+"""A connection with a backlog this long when the network heals is reset."""
 LOST_WITH_BREAK: Final = 0.6
 """Share of broken connections whose messages in flight are lost; the others deliver them late."""
 
@@ -38,56 +38,56 @@ class Link:
     target: str
     up: bool = False
     dead: bool = False
-    """Half open: the sender does not know yet."""
+    """Whether the connection is half open: broken without the sender knowing."""
     whole_since: float = 0.0
-    """When it was last made, or healed."""
+    """When the connection was last opened or healed."""
     slow: float = 1.0
     epoch: int = 0
     lost_before: int = 0
-    """Messages of epochs below it never arrive."""
+    """Messages sent in earlier epochs never arrive."""
     last_arrival: float = 0.0
     last_urgent_arrival: float = 0.0
-    """Of what overtook bulk."""
+    """The arrival time of the last urgent message that overtook bulk data."""
     bulk_until: float = 0.0
-    """The line is busy so long with the bulk that was sent so far."""
+    """The time until which the link is busy with the bulk data sent so far."""
     redial_s: float = REDIAL_MIN_S
     held: list[Message] = field(default_factory=list)
 
 
 class Station(Node, Protocol):
-    """A node, as the network reaches it."""
+    """The part of a node that the network uses."""
 
     address: str
 
     def dials(self, peer: str) -> bool:
-        """Whether it wants to talk to that node by itself."""
+        """Return whether this node dials ``peer`` on its own initiative."""
         ...
 
     def meet(self, other: Station) -> str:
-        """``other`` dials or answers: why it is not admitted, or nothing."""
+        """Run the handshake with ``other``. Return why it is refused, or an empty string."""
         ...
 
     def refused(self, peer: str, verdict: str) -> None:
-        """``peer`` does not admit it."""
+        """Handle a peer's refusal to admit this node."""
         ...
 
     def link(self, peer: str, *, up: bool) -> None:
-        """The connection on which it sends to ``peer`` came or went."""
+        """Handle the outbound connection to ``peer`` opening or closing."""
         ...
 
     def deliver(self, link: Link, epoch: int, incarnation: int, message: Message) -> None:
-        """A message arrives that was sent to this incarnation, over this epoch of the link."""
+        """Deliver a message that was sent to this incarnation in this epoch of the link."""
         ...
 
 
 class Network:
-    """All links of a group."""
+    """All links between the simulated nodes."""
 
     def __init__(
         self, scheduler: Scheduler, profile: Profile, members: Mapping[str, Station], ids: list[str], in_use: list[str],
         rng: Random,
     ) -> None:  # fmt: skip
-        """``members`` need not be there yet; ``in_use`` are those of ``ids`` that are, at any time."""
+        """``members`` may be filled in later. ``in_use`` is the live list of the ``ids`` that are currently in use."""
         self._scheduler = scheduler
         self._profile = profile
         self._members = members
@@ -100,7 +100,9 @@ class Network:
 
     # -- sending
     def send(self, source: str, target: str, message: Message, *, beside: bool = False) -> bool:
-        """False when the sender knows that it did not leave. What leaves ``beside`` the event loop does not wait for it."""
+        """Send a message, or return False if it was definitely not sent. ``from_thread`` skips waiting for a busy
+        sender.
+        """
         link = self.links[source, target]
         if not link.up:
             return False
@@ -123,7 +125,7 @@ class Network:
         left, overtakes = self._leave(link, message, departure) if profile.bandwidth else (departure, False)
         arrival = left + (profile.latency_s + profile.jitter_s * rng.expovariate(1.0)) * link.slow
         if beside:
-            pass  # what the event loop has sent since leaves after its work
+            pass  # messages from the busy event loop leave later, so no ordering applies
         elif not self.reorder or rng.random() >= self.reorder:
             if overtakes:
                 link.last_urgent_arrival = arrival = max(arrival, link.last_urgent_arrival)
@@ -138,7 +140,7 @@ class Network:
             scheduler.at(again, target.deliver, link, link.epoch, target.incarnation, message)
 
     def _leave(self, link: Link, message: Message, departure: float) -> tuple[float, bool]:
-        """When all of ``message`` is on the line, and whether it overtakes bulk that is not."""
+        """Return when ``message`` is fully transmitted, and whether it overtakes queued bulk data."""
         bandwidth = self._profile.bandwidth
         waiting = max(0.0, link.bulk_until - departure)
         if self._urgent(message):
@@ -148,12 +150,12 @@ class Network:
 
     @staticmethod
     def _urgent(message: Message) -> bool:
-        """Whether it travels in the urgent lane."""
+        """Return whether ``message`` travels in the urgent lane."""
         return not payload_bytes(message)
 
     # -- connections
     def dial_all(self, source: str) -> None:
-        """A process started: it dials everybody."""
+        """Make a newly started node dial all other nodes."""
         for link in self.links.values():
             if link.source == source:
                 link.redial_s = REDIAL_MIN_S
@@ -171,12 +173,12 @@ class Network:
             return
         link.up, link.dead, link.redial_s = True, False, REDIAL_MIN_S
         link.whole_since = self._scheduler.now
-        # Nothing waits for what is still under way on the connection before.
+        # A new connection does not queue behind the previous connection's messages.
         link.bulk_until = link.last_arrival = link.last_urgent_arrival = 0.0
         source.link(link.target, up=True)
 
     def break_link(self, link: Link, epoch: int | None = None) -> None:
-        """The connection ends (if it still is the one of ``epoch``), and is dialled again."""
+        """Break the connection and redial. With ``epoch``, do so only if the connection is still in that epoch."""
         if epoch is not None and epoch != link.epoch:
             return
         was_up = link.up
@@ -193,16 +195,16 @@ class Network:
             self._scheduler.after(delay, self._dial, link, link.epoch)
 
     def redial(self, source: str, target: str) -> None:
-        """The connection begins anew."""
+        """Break and reopen the connection."""
         self.break_link(self.links[source, target])
 
     def half_open(self, link: Link, detected_s: float) -> None:
-        """Messages vanish; the sender finds out later."""
+        """Silently drop the link's messages until the sender notices, after ``detected_s``."""
         link.dead = True
         self._scheduler.after(detected_s, self.break_link, link, link.epoch)
 
     def process_ended(self, node_id: str) -> None:
-        """Its connections end: at once on its own side, soon after on the others'."""
+        """Close a crashed node's outbound connections immediately, and its inbound ones shortly afterwards."""
         for link in self.links.values():
             if link.source == node_id:
                 link.up = link.dead = False
@@ -213,28 +215,28 @@ class Network:
 
     @property
     def whole(self) -> bool:
-        """Everybody reaches everybody."""
+        """Whether all nodes in use are connected to each other."""
         used = self._in_use
         links = (self.links[a, b] for a in used for b in used if a != b)
         return not self.cuts and all(link.up and not link.dead for link in links)
 
     def reaches(self, source: str, target: str) -> bool:
-        """Whether what is sent now will arrive, as far as that can be known. Who has ended can be reached, and refuses."""
+        """Return whether a message sent now is expected to arrive. A crashed target counts as reachable: it refuses."""
         link = self.links[source, target]
         return (source, target) not in self.cuts and (not self._members[target].up or (link.up and not link.dead))
 
     def was_whole(self, one: str, other: str, since: float) -> bool:
-        """Whether two nodes have reached each other all the time."""
+        """Return whether two nodes have been connected in both directions continuously since ``since``."""
         ways = () if one == other else ((one, other), (other, one))
         return all(self.links[way].up and self.reaches(*way) and self.links[way].whole_since < since for way in ways)
 
     def is_quiet(self, target: str, source: str) -> bool:
-        """Whether nothing that ``source`` has sent to ``target`` is still on its way."""
+        """Return whether no message from ``source`` to ``target`` is still in flight."""
         return self._scheduler.now > self.links[source, target].last_arrival
 
     # -- partitions
     def cut(self, source: str, target: str) -> None:
-        """Nothing gets from ``source`` to ``target`` from now on."""
+        """Block all traffic from ``source`` to ``target``."""
         if source == target or (source, target) in self.cuts:
             return
         self.cuts[source, target] = None
@@ -246,7 +248,7 @@ class Network:
             self.break_link(link, epoch)
 
     def heal(self, source: str, target: str) -> None:
-        """Held messages arrive, unless the connection was given up."""
+        """Heal one direction and deliver its held messages, unless the connection has timed out."""
         if self.cuts.pop((source, target), 0) == 0:
             return
         link = self.links[source, target]
@@ -256,7 +258,7 @@ class Network:
             self._transmit(link, message)
 
     def heal_all(self) -> None:
-        """A perfect network from now on."""
+        """Remove all network faults."""
         self.loss = self.duplicates = self.reorder = 0.0
         for pair in list(self.cuts):
             self.heal(*pair)
@@ -269,7 +271,9 @@ class Network:
 
 
 def not_admitted(source: Station, target: Station) -> bool:
-    """The handshake: each looks at the other's disk; who answers says why not."""
+    """Run the handshake in both directions and return whether it failed. The acceptor reports its refusal to the
+    dialler.
+    """
     verdict = target.meet(source)
     if verdict:
         source.refused(target.id, verdict)
@@ -277,7 +281,7 @@ def not_admitted(source: Station, target: Station) -> bool:
 
 
 def payload_bytes(message: Message) -> int:
-    """What a message carries of log or snapshot; 0 for all that is urgent."""
+    """Return the log or snapshot bytes in ``message``, which is 0 for urgent messages."""
     if type(message) is AppendEntries:
         return sum(len(payload) for payload, _, _ in message.entries)
     return len(message.data) if type(message) is SnapshotChunk else 0

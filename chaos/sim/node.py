@@ -1,4 +1,4 @@
-"""A simulated node, as its parts, the network and the judges see it. The node itself: :mod:`chaos.sim.member`."""
+"""The interface of a simulated node for its components, the network and the checkers. See :mod:`chaos.sim.member`."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from raftkv.machine.machine import StateMachine
 from raftkv.replicator import ReadReady
 
 Done = Callable[[Any, RaftKVError | None], None]
-"""Gets the result of what was asked for, or why there is none."""
+"""Called with a request's result or its error."""
 
 
 class Node(Protocol):
-    """One node over all its lives."""
+    """One simulated node, across all its incarnations."""
 
     id: str
     up: bool
     incarnation: int
-    """How many times it was started or ended."""
+    """Incremented at every start and every crash."""
     busy_until: float
     disk_faulted: bool
     rotten: bool
     wiped: bool
     snapshots: int
-    """How many it has written."""
+    """The number of snapshots that the node has written."""
     met: dict[bytes, int]
-    """Lives of other nodes that it has had links with, and in which of its own last."""
+    """Maps each peer incarnation that this node has connected to, to this node's own incarnation at the time."""
     unwitnessed: list[bytes]
-    """Answers for clients of a node that it has declared over when nobody was left who had heard that one."""
+    """Replies for blocked clients whose origin node this node declared dead when no node connected to it was left."""
     rng: Random
     profile: Profile
     timing: Timing
@@ -49,7 +49,7 @@ class Node(Protocol):
     def log(self) -> Log: ...
     @property
     def others(self) -> Mapping[str, Node]:
-        """All nodes of the simulation by id, itself included."""
+        """All nodes of the simulation by id, including this one."""
         ...
 
     @property
@@ -60,10 +60,10 @@ class Node(Protocol):
     def former(self) -> tuple[str, ...]: ...
     @property
     def knows_time(self) -> bool:
-        """As a leader it goes on from the last one's time, and not from its own date."""
+        """Whether, as leader, this node continues the previous leader's time instead of using its own wall clock."""
         ...
 
-    # -- what is durable, whatever a guard that was switched off pretends
+    # -- true durability, even if a disabled guard reports otherwise
     def durable_index(self) -> int: ...
     def durable_sequence(self) -> int: ...
 
@@ -75,7 +75,7 @@ class Node(Protocol):
     def charge(self, seconds: float) -> None: ...
     def later(self, delay_s: float, work: Callable[..., Any], *args: object) -> None: ...
 
-    # -- what others ask of it
+    # -- requests
     def propose(self, group: bytes, done: Done) -> None: ...
     def read_barrier(self, done: ReadReady) -> None: ...
     def await_applied(self, index: int, done: Callable[[RaftKVError | None], None]) -> None: ...

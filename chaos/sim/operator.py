@@ -1,7 +1,7 @@
-"""The operator of a simulated group: adds, removes and replaces nodes while the weather does what it wants.
+"""The operator of a simulated cluster: adds, removes and replaces nodes while faults are being injected.
 
-A task is a change that is asked for again and again, of whoever leads, until a committed configuration shows that it
-happened. Nodes come from a reserve of ids and go back to it; each comes with a disk of its own.
+A task resubmits a membership change to the current leader until a committed configuration reflects it. New nodes take
+their ids from a reserve, to which removed ids return, and each starts with a fresh disk.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from raftkv.consensus.configuration import Configuration
 from raftkv.replicator import Add, MembershipChange, Promote, Remove
 
 ASK_S: Final = 0.25
-"""How often a task is asked for again."""
+"""The interval at which a task is resubmitted."""
 VOTERS_MIN: Final = 3
-"""Only a group of so many can lose one for good and still decide what to do about it."""
+"""The smallest cluster that can permanently lose a voter and still commit a membership change."""
 
 
 class Plant(Surroundings, Protocol):
-    """What an operator has to do with."""
+    """The parts of the simulation that the operator uses."""
 
     ids: list[str]
-    """Of the nodes that are in use."""
+    """The ids of the nodes in use."""
 
     def leader(self) -> Member | None: ...
     def end(self, member: Member) -> None: ...
@@ -32,7 +32,7 @@ class Plant(Surroundings, Protocol):
 
 @dataclass(slots=True)
 class Task:
-    """``done`` tells from a committed configuration that it happened; ``then`` is called once."""
+    """A pending membership change. ``then`` is called once, when a committed configuration satisfies ``done``."""
 
     node: str
     change: MembershipChange
@@ -41,7 +41,7 @@ class Task:
 
 
 class Operator:
-    """Tasks under way, and nodes in reserve."""
+    """Runs membership tasks and manages the reserve of node ids."""
 
     def __init__(self, world: Plant, reserve: list[str]) -> None:
         self._world = world
@@ -50,7 +50,7 @@ class Operator:
 
     # -- tasks
     def ask(self, task: Task) -> None:
-        """Begin it."""
+        """Start a task, and retry it until it is done."""
         self.tasks.append(task)
         self._try(task)
 
@@ -69,7 +69,7 @@ class Operator:
 
     # -- nodes
     def join(self, *, promote: bool = True) -> Member | None:
-        """Start a node of the reserve and have it added; None when there is none."""
+        """Start a node from the reserve and add it to the cluster. Return None if the reserve is empty."""
         if not self.reserve:
             return None
         member = self._new()
@@ -81,7 +81,7 @@ class Operator:
         return member
 
     def replace(self, victim: str) -> Member:
-        """A node is lost for good; one of the reserve (there must be one) takes its place."""
+        """Destroy ``victim`` and replace it with a node from the reserve, which must not be empty."""
         world = self._world
         world.ids.remove(victim)
         world.end(world.members[victim])
@@ -109,34 +109,34 @@ class Operator:
         self.ask(Task(member.id, Promote(member.id), lambda now: _is_voter(now, member.id), _nothing))
 
     def remove(self, node: str, then: Callable[[], None]) -> None:
-        """Have it removed."""
+        """Remove ``node`` from the cluster, then call ``then``."""
         self.ask(Task(node, Remove(node), lambda now: now.get(node) is None, then))
 
     def retire(self, node: str) -> None:
-        """Switch a removed node off; its id may come back with another disk."""
+        """Shut down a removed node and return its id to the reserve."""
         world = self._world
         world.ids.remove(node)
         self.reserve.append(node)
         world.end(world.members[node])
 
     def wipe(self, member: Member) -> None:
-        """Its disk is lost, and it comes back under its old id with an empty one, as if nothing had happened."""
+        """Restart a node with an empty disk under its old id, without telling the cluster."""
         self._world.end(member)
         member.renew(joins=False)
         member.wiped = True
-        self._world.plan_restart(member, 0.3)  # unless one was on its way: it had crashed before
+        self._world.plan_restart(member, 0.3)  # no effect if the node had crashed and a restart is already planned
 
     def rejoin(self, member: Member) -> None:
-        """The removed node comes back with an empty disk, this time as a new one."""
+        """Restart a removed node with an empty disk, and add it as a new member."""
         self._world.end(member)
         member.renew(joins=True)
         member.start()
         add = Add(member.id, member.address)
         self.ask(Task(member.id, add, lambda now: _is_voter(now, member.id), _nothing))
 
-    # -- what may be done
+    # -- cluster health
     def steady_voters(self) -> list[str]:
-        """Voters of a group that works as a whole and is not being changed: one of them may be lost for good."""
+        """Return the voters if the cluster is healthy and not changing, so that one may be destroyed; otherwise []."""
         leader = self._world.leader()
         if leader is None or self.tasks:
             return []
@@ -151,7 +151,7 @@ class Operator:
 
     @property
     def settled(self) -> bool:
-        """Nothing is left to do, and the configuration says where everybody is."""
+        """Whether all tasks are done and the committed configuration matches every node's address and disk."""
         leader = self._world.leader()
         if self.tasks or leader is None:
             return False
@@ -164,7 +164,7 @@ class Operator:
 
 
 def _is_up_to_date(leader: Member) -> bool:
-    """A new leader learns what is committed only with an entry of its own term (Raft paper, 5.4.2)."""
+    """Return whether the leader has applied an entry of its own term, and so knows the commit index (Raft 5.4.2)."""
     core = leader.replica.core
     return core.log.term_at(core.applied) == core.term
 
@@ -179,7 +179,7 @@ def _is_voter(configuration: Configuration, node: str) -> bool:
 
 
 def _ignored(_result: object, _error: object) -> None:
-    """Whether it happened is read from the configuration."""
+    """Ignore the result, because the task reads the outcome from the configuration."""
 
 
 def _nothing() -> None:

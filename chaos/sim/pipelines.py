@@ -1,8 +1,8 @@
-"""Plain clients that stay with one node, pipeline their writes and never retry: a failover must not show.
+"""The pipelining workload: clients stay on one node and never retry, and must not notice a failover.
 
-Each appends to a list of its own, so the final check finds writes that were lost, repeated or reordered
-(:func:`chaos.sim.known.judge_list`). Each reply must be the list's length at that write, and an unknown outcome needs
-a reason: the request timed out, or the client's own node crashed or lost track of its own log.
+Each client appends to its own list, so the final check finds lost, duplicated or reordered writes
+(:func:`chaos.sim.known.check_list`). Each reply must be the list's length at that write. An unknown outcome is allowed
+only if the request timed out, or the client's node crashed or lost track of its own entries.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftkv.protocol.replies import Reply
 from raftkv.server.clients import Ticket
 
 WINDOW: Final = 6
-"""Unanswered writes of one client."""
+"""The maximum number of outstanding writes per client."""
 LIST_MAX: Final = 100
 ANSWER_SLACK_S: Final = 3.0
 _EXCUSED: Final = frozenset(cause.value.text for cause in (Cause.CUT_OFF, Cause.COVERED, Cause.DISPLACED))
@@ -76,7 +76,7 @@ class _Push(Ticket):
 
 
 class Pipeliner:
-    """One connection at a time."""
+    """A pipelining client with one connection at a time."""
 
     def __init__(self, world: Scene, number: int) -> None:
         self._world = world
@@ -87,15 +87,15 @@ class Pipeliner:
         self._pending: deque[_Push] = deque()
         self._writes = self._list = 0
         self._lengths: dict[bytes, int] = {}
-        """Of each list, as long as no write to it has an unknown outcome."""
+        """The expected length of each list, as long as no write to it has had an unknown outcome."""
 
     def start(self) -> None:
-        """Begin soon."""
+        """Schedule the first write after a random delay."""
         self._world.scheduler.after(0.5 * self._rng.random(), self._step)
 
     @property
     def busy(self) -> bool:
-        """Whether an answer is awaited."""
+        """Whether the client is waiting for a reply."""
         return bool(self._pending)
 
     def _step(self) -> None:

@@ -1,6 +1,6 @@
-"""A run as it is asked for: what is fixed by the seed, and what of it is left out.
+"""The parameters of a simulation run: the seed and profile, and which parts of the run are left out.
 
-One line of the shell says all of it.
+A plan corresponds to exactly one ``raftkv sim`` command line.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ TRACE_LINES_MAX: Final = 100_000
 NO_FAULTS: Final = "none"
 RAFTKV: Final = "raftkv"
 STOCK: Final = "stock"
-"""pysyncobj as it is installed (:mod:`chaos.sim.stock`)."""
+"""Unmodified pysyncobj (:mod:`chaos.sim.stock`)."""
 EVENTUAL: Final = "eventual"
-"""No engine at all: eventual databases (:mod:`chaos.sim.eventual`)."""
+"""Eventual databases, which use no Raft engine (:mod:`chaos.sim.eventual`)."""
 ENGINES: Final = (RAFTKV, STOCK, EVENTUAL)
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What :func:`chaos.sim.world.simulate` runs.
+    """The parameters of one run of :func:`chaos.sim.world.simulate`.
 
-    Faults are numbered from 1 in the order in which the storm draws them. Leaving some out changes neither kind, time
-    nor dice of the others, so a part of a storm is still the same storm.
+    Faults are numbered from 1 in the order in which they are drawn. Leaving some out does not change the kind, time or
+    random choices of the others, which makes shrinking possible.
     """
 
     seed: int
@@ -45,13 +45,13 @@ class Plan:
     clients: int | None = None
     """How many of the profile's clients take part; None: all."""
     storm_s: float | None = None
-    """How long faults come, in virtual seconds; None: as long as the profile says."""
+    """The duration of the fault phase in virtual seconds; None for the profile's default."""
     faults: frozenset[int] | None = None
-    """Numbers of the only faults that happen; None: all."""
+    """The numbers of the faults to inject; None for all."""
     engine: str = RAFTKV
 
     def weather(self) -> Profile:
-        """The profile, as far as the plan keeps it."""
+        """Return the profile with this plan's overrides applied."""
         profile = PROFILES[self.profile]
         return replace(
             profile,
@@ -60,7 +60,7 @@ class Plan:
         )
 
     def command(self) -> str:
-        """The command that runs exactly this."""
+        """Return the command line that replays this plan."""
         words = ["raftkv sim", f"--seeds {self.seed}", f"--profile {self.profile}", f"--nodes {self.nodes}"]
         words += [f"--engine {self.engine}"] if self.engine != RAFTKV else []
         words += [f"--off {name}" for name in self.off]
@@ -75,7 +75,9 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """Many plans that differ in seed and profile. Raises ConfigError, with what is allowed."""
+    """A set of plans that differ in seed and profile. Invalid values raise a ConfigError that lists the
+    allowed ones.
+    """
 
     seeds: range
     profiles: tuple[str, ...]
@@ -101,13 +103,13 @@ class Choice:
         within("--storm", self.storm_s, 0, STORM_MAX_S)
 
     def plans(self, profile: str) -> Iterator[Plan]:
-        """Those of one profile, by seed."""
+        """Yield the plans of one profile, in seed order."""
         for seed in self.seeds:
             yield Plan(seed, profile, self.nodes, self.off, self.clients, self.storm_s, self.faults, self.engine)
 
 
 def ranges_text(numbers: frozenset[int]) -> str:
-    """``1-3,7``; the inverse of :func:`parse_faults`."""
+    """Format numbers as in ``1-3,7``. The inverse of :func:`parse_faults`."""
     parts: list[list[int]] = []
     for number in sorted(numbers):
         if parts and parts[-1][1] == number - 1:
@@ -117,9 +119,9 @@ def ranges_text(numbers: frozenset[int]) -> str:
     return ",".join(f"{a}" if a == b else f"{a}-{b}" for a, b in parts) or NO_FAULTS
 
 
-# -- words of the command line; all raise ConfigError, with what is allowed
+# -- command-line parsing; errors are ConfigErrors that list the allowed values
 def parse_seeds(text: str) -> range:
-    """``7`` or ``1..200``."""
+    """Parse ``7`` or ``1..200``."""
     first, dots, last = text.partition("..")
     with _asked_for(f"--seeds is {text!r}; allowed: one number as 7, or a range as 1..200"):
         seeds = range(int(first), int(last if dots else first) + 1)
@@ -129,7 +131,7 @@ def parse_seeds(text: str) -> range:
 
 
 def parse_faults(text: str, option: str = "--faults") -> frozenset[int]:
-    """``1-3,7``, or ``none``."""
+    """Parse ``1-3,7`` or ``none``."""
     numbers: set[int] = set()
     if text != NO_FAULTS:
         with _asked_for(f"{option} is {text!r}; allowed: numbers from 1 on as 1-3,7, or {NO_FAULTS}"):
@@ -143,7 +145,7 @@ def parse_faults(text: str, option: str = "--faults") -> frozenset[int]:
 
 
 def parse_profiles(text: str) -> list[str]:
-    """Names separated by commas, or ``all``."""
+    """Parse comma-separated profile names, or ``all``."""
     return list(PROFILES) if text == "all" else text.split(",")
 
 

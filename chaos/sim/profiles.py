@@ -1,4 +1,6 @@
-"""What a run is made of: how the network, the disks and the clocks behave, and which faults come how often."""
+"""Simulation profiles: how the network, disks and clocks behave, which workloads run, and which faults occur
+how often.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +15,18 @@ CHUNK_BYTES: Final = 1500
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """One kind of weather. Seconds are virtual."""
+    """The environment, workload and fault mix of a run. All times are virtual seconds."""
 
     name: str
     summary: str
     faults: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
-    """Kind (see :mod:`chaos.sim.faults`) and weight."""
+    """The weight of each kind of fault (see :mod:`chaos.sim.faults`)."""
     fault_gap_s: float = 0.8
     """Mean time between two faults."""
     storm_s: float = 10.0
-    """How long faults come."""
+    """The duration of the fault phase (the "storm")."""
     calm_s: float = 3.0
-    """How long clients go on after everything was healed."""
+    """How long clients keep running after all faults have been healed."""
     latency_s: float = 0.0008
     jitter_s: float = 0.0012
     """Mean of the exponential part of the latency."""
@@ -36,35 +38,37 @@ class Profile:
     clock_rate: float = 0.0
     """Clocks run up to this share too fast or too slow."""
     skew_ms: int = 200
-    """Dates of the nodes are wrong by up to so much."""
+    """The maximum wall clock error of a node."""
     read_lease: bool = False
     election_s: tuple[float, float] = (0.4, 0.8)
-    """Patience of followers, from and to. Close together: elections begin as soon as stickiness allows them."""
+    """The election timeout range. A narrow range starts elections as soon as stickiness allows."""
     request_s: float = 5.0
     trust: float = 0.95
-    """How often a client writes where it was told that the leader is, rather than anywhere."""
+    """The probability that a client sends a write to its leader hint instead of a random node."""
     relaxed: float = 0.0
-    """Share of reads in another mode than linearizable."""
+    """The share of reads that use a weaker mode than linearizable."""
     hot: float = 0.0
     """Share of reads that go to the key that all session clients write."""
     snapshot_entries: int = 400
     retain_bytes: int = 4096
     hold_bytes: int = 0
-    """Log that is kept for followers that are behind."""
+    """The log bytes retained for lagging followers."""
     segment_bytes: int = 32 << 10
     cache_bytes: int = 16 << 10
     preallocate: bool = False
     clients: int = 4
     expiring: int = 0
-    """Keys that expire, each with a client that writes it and two that read."""
+    """The number of expiring keys, each with one writer and two readers."""
     waiting: int = 0
-    """Clients that push elements, each with some that wait for them."""
+    """The number of producers in the blocking workload, each with several consumers."""
     publishers: int = 0
-    """Clients that publish, each with some that subscribe."""
+    """The number of publishers, each with several subscribers."""
     pipelines: int = 0
     """Plain clients that pipeline their writes through one node."""
     maxmemory: int = 0
-    """Bytes. With a limit, the clients of :mod:`chaos.sim.memory` run; others do not expect eviction."""
+    """The memory limit in bytes. It enables the clients of :mod:`chaos.sim.memory`; other clients expect no
+    eviction.
+    """
     think_s: float = 0.1
     value_bytes: int = 24
     documents: int = 0
@@ -72,30 +76,32 @@ class Profile:
     administrators: int = 0
     """Clients that change an ACL user."""
     scripts: bool = False
-    """Whether clients write by scripts."""
+    """Whether clients write through Lua scripts."""
     mixed: bool = False
     """Whether members allow different cluster versions (:mod:`chaos.sim.upgrades`)."""
     toil: float = 0.0
-    """Share of entries that keep every node busy for up to seconds."""
+    """The share of entries that are long commands, which keep every node busy for up to a few seconds."""
     large_share: float = 0.0
     """Share of list elements that have ``large_bytes`` instead."""
     large_bytes: int = 1 << 20
     bandwidth: int = 0
-    """Bytes of entries and snapshots that a link carries a second; 0: any number at once."""
+    """A link's bandwidth for entries and snapshots, in bytes per second; 0 for unlimited."""
     chunk_bytes: int = CHUNK_BYTES
-    """Snapshots are sent in pieces of so many bytes."""
+    """The chunk size of snapshot transfers."""
     ambush: float = 0.0
-    """Share of the faults that wait until somebody is receiving a snapshot."""
+    """The share of faults that are deferred until a node is receiving a snapshot."""
     reserve: int = 0
-    """Nodes that may join; without any, nobody leaves or is replaced either."""
+    """The number of spare nodes that may join. Without any, no member is removed or replaced either."""
     drain_s: float = 9.0
-    """After the last request, all nodes must be equal within so long."""
+    """The time after the last request within which all nodes must converge."""
     steady_leader: bool = False
-    """None of the faults may cost the leader its office."""
+    """Whether a leader change during the run is a violation."""
 
     @property
     def has_homes(self) -> bool:
-        """Whether nodes talk of their clients (:mod:`chaos.sim.home`). That relies on TCP: nothing is lost or overtaken."""
+        """Whether nodes run the server layer (:mod:`chaos.sim.home`), which relies on TCP's ordered, lossless
+        delivery.
+        """
         return bool(self.waiting or self.publishers or self.pipelines)
 
 
@@ -111,43 +117,43 @@ _ALL: Final = (
     Profile("crashes", "kills, power cuts between and inside file operations", _CRASHES, 1.0, snapshot_entries=60),
     Profile("blackout", "power cuts of several nodes at once", {"power_all": 3, "power": 2, "power_at_operation": 2}, 1.5, fsync_s=0.004),
     Profile("snapshots", "a snapshot every few entries, followers that were away", _CRASHES | {"partition": 4}, 1.0, snapshot_entries=12, retain_bytes=0, think_s=0.02),
-    Profile("compactions", "operators who say COMPACT all the time, beside crashes and followers that were away", _CRASHES | {"compact": 16, "partition": 4, "isolate_follower": 2, "transfer": 1}, 0.5, hold_bytes=1024, think_s=0.02),
+    Profile("compactions", "frequent COMPACT, with crashes and followers that were away", _CRASHES | {"compact": 16, "partition": 4, "isolate_follower": 2, "transfer": 1}, 0.5, hold_bytes=1024, think_s=0.02),
     Profile("stale_snapshots", "snapshots on a network that repeats and delays", {"partition": 6, "kill": 4, "isolate_leader": 1, "break": 1}, 1.1, snapshot_entries=10, retain_bytes=0, duplicates=0.5, reorder=0.3, loss=0.01, think_s=0.02, value_bytes=12),
     Profile("transfers", "leadership handed over, with other faults", {"transfer": 8, "partition": 1, "kill": 1, "break": 1}, 0.5),
     Profile("clocks", "clocks too fast, too slow, jumping", {"clock_jump": 4, "partition": 2, "isolate_leader": 2}, clock_rate=0.1),
     Profile("disks", "full, slow and failing disks", {"disk_full": 2, "slow_disk": 4, "power": 1, "power_at_operation": 1}, preallocate=True, segment_bytes=16 << 10),
     Profile("stalls", "disks that hang for seconds, the leader's above all", {"stalled_disk": 5, "kill": 1, "transfer": 1, "isolate_follower": 1}, 2.0, think_s=0.05),
-    Profile("full", "members that are full: alarms come and go, beside other faults", {"alarm": 5, "disk_full": 1, "kill": 1, "isolate_leader": 1, "transfer": 1}, 0.8, snapshot_entries=60, think_s=0.03),
+    Profile("full", "full disks: alarms raised and cleared, with other faults", {"alarm": 5, "disk_full": 1, "kill": 1, "isolate_leader": 1, "transfer": 1}, 0.8, snapshot_entries=60, think_s=0.03),
     Profile("slow", "a network whose latency comes near the election timeout", {"slow_link": 3, "partition": 1, "break": 1}, latency_s=0.02, jitter_s=0.03),
-    Profile("bulk", "now and then a value that keeps a link busy for longer than a follower waits", {"isolate_follower": 1}, 3.0, bandwidth=1 << 20, large_share=0.1, clients=6, think_s=0.02, steady_leader=True),
+    Profile("bulk", "occasional values that keep a link busy for longer than the election timeout", {"isolate_follower": 1}, 3.0, bandwidth=1 << 20, large_share=0.1, clients=6, think_s=0.02, steady_leader=True),
     Profile("toil", "commands that keep every node busy for seconds", {"isolate_follower": 1}, 3.0, toil=0.01, request_s=10.0, steady_leader=True),
-    Profile("scripts", "writers that send scripts, beside crashes and leaders that come and go", _CRASHES | {"partition": 3, "transfer": 3, "isolate_leader": 2}, 0.8, snapshot_entries=25, think_s=0.03, scripts=True),
-    Profile("apply_failures", "commands that raise, exhaust memory or kill the process on some replicas or all, beside crashes", {"bad_command": 10, "kill": 2, "kill_leader": 1, "power": 1, "isolate_leader": 1, "isolate_follower": 1, "transfer": 1}, 0.5, snapshot_entries=40, think_s=0.03, duplicates=0.05, reorder=0.05, drain_s=20.0),
+    Profile("scripts", "writers that send scripts, with crashes and leader changes", _CRASHES | {"partition": 3, "transfer": 3, "isolate_leader": 2}, 0.8, snapshot_entries=25, think_s=0.03, scripts=True),
+    Profile("apply_failures", "commands that raise, exhaust memory or kill the process on some replicas or all, with crashes", {"bad_command": 10, "kill": 2, "kill_leader": 1, "power": 1, "isolate_leader": 1, "isolate_follower": 1, "transfer": 1}, 0.5, snapshot_entries=40, think_s=0.03, duplicates=0.05, reorder=0.05, drain_s=20.0),
     Profile("documents", "JSON documents and their indexes, with crashes, snapshots and leader changes", _CRASHES | {"partition": 3, "transfer": 2}, snapshot_entries=25, retain_bytes=0, think_s=0.05, clients=3, documents=2),
     Profile("users", "concurrent ACL changes, with crashes, snapshots and leader changes", _CRASHES | {"partition": 3, "transfer": 2}, snapshot_entries=25, retain_bytes=0, think_s=0.05, clients=3, administrators=3),
-    Profile("upgrades", "members restarted with higher cluster versions, beside crashes and leaders that come and go", {"kill": 2, "kill_leader": 2, "power_all": 2, "partition": 1, "transfer": 3, "isolate_follower": 1}, 1.5, snapshot_entries=40, retain_bytes=0, mixed=True),
+    Profile("upgrades", "members restarted with higher cluster versions, with crashes and leader changes", {"kill": 2, "kill_leader": 2, "power_all": 2, "partition": 1, "transfer": 3, "isolate_follower": 1}, 1.5, snapshot_entries=40, retain_bytes=0, mixed=True),
     Profile("rejoin", "one follower cut off for long, and back", {"isolate_follower": 1}, 3.0, steady_leader=True),
-    Profile("deaf", "one follower that speaks but cannot hear", {"deaf_follower": 1}, 3.0, steady_leader=True),
+    Profile("deaf", "one follower that can send but not receive", {"deaf_follower": 1}, 3.0, steady_leader=True),
     Profile("bursts", "many writers, long pipelines, links that break", {"break": 5, "half_open": 1, "partition": 1}, 0.7, think_s=0.002, clients=8, latency_s=0.004, jitter_s=0.004, value_bytes=200),
     Profile("churn", "leaders cut off and back within an election or two", {"isolate_leader": 5, "partition": 3, "transfer": 2, "one_way": 1}, 0.35, think_s=0.01, fsync_s=0.003),
     Profile("echoes", "leaders come and go while old messages keep arriving", {"isolate_leader": 4, "partition": 2, "transfer": 3, "break": 2}, 0.4, duplicates=0.15, reorder=0.1, loss=0.02, think_s=0.03),
     Profile("elections", "new leaders on slow disks, with many readers", {"isolate_leader": 3, "kill_leader": 3, "transfer": 2}, 0.7, fsync_s=0.015, think_s=0.008, clients=6),
-    Profile("minority", "leaders cut off with a minority, and soon back in office", {"minority_leader": 4, "transfer": 5, "break": 1}, 0.4, duplicates=0.25, think_s=0.02, fsync_s=0.002),
+    Profile("minority", "leaders cut off with a minority, and soon re-elected", {"minority_leader": 4, "transfer": 5, "break": 1}, 0.4, duplicates=0.25, think_s=0.02, fsync_s=0.002),
     Profile("crowd", "many readers while leaders are cut off", {"isolate_leader": 4, "partition": 3}, 0.9, clients=24, think_s=0.02),
     Profile("lease", "leases of leaders that are cut off, on clocks that differ by as much as is allowed", {"deaf_transfer": 3, "slow_leader": 4, "forgetful_voter": 3, "isolate_leader": 1, "pause": 2, "kill": 1}, 1.2, think_s=0.03, clients=32, clock_rate=0.05, read_lease=True, election_s=(0.8, 0.84), request_s=0.2, trust=0.4, hot=0.7),
     Profile("relaxed", "bounded, local and token reads on nodes that are cut off, stopped or behind", {"isolate_follower": 3, "isolate_leader": 2, "partition": 2, "slow_link": 2, "pause": 3, "kill": 2, "transfer": 1}, 0.6, think_s=0.012, clients=12, relaxed=0.8, hot=0.4, clock_rate=0.05),
-    Profile("expiry", "keys that expire and are kept in the last moment, while leaders with other dates come and go", {"transfer": 6, "isolate_leader": 2, "kill_leader": 1, "isolate_follower": 1, "slow_link": 1}, 0.5, expiring=4, skew_ms=3000, clients=2),
-    Profile("memory", "a cache at maxmemory: evictions, refusals and mass expiry, beside crashes and new leaders", {"kill": 3, "kill_leader": 2, "power": 1, "isolate_leader": 2, "isolate_follower": 2, "transfer": 3}, 0.6, maxmemory=300_000, clients=0, snapshot_entries=15, retain_bytes=0, think_s=0.08, chunk_bytes=20_000, segment_bytes=256 << 10),
-    Profile("waiting", "clients that wait for elements, at nodes that are cut off, killed and lead no more", {"kill": 3, "kill_leader": 3, "isolate_leader": 2, "isolate_follower": 2, "partition": 1, "transfer": 3, "power": 1, "power_all": 1, "break": 5, "one_way": 2, "half_open": 2}, 0.5, latency_s=0.004, retain_bytes=0, waiting=2, clients=1, snapshot_entries=60, think_s=0.1, request_s=1.0),
+    Profile("expiry", "keys renewed just before they expire, with changes between leaders whose clocks differ", {"transfer": 6, "isolate_leader": 2, "kill_leader": 1, "isolate_follower": 1, "slow_link": 1}, 0.5, expiring=4, skew_ms=3000, clients=2),
+    Profile("memory", "a cache at maxmemory: evictions, refusals and mass expiry, with crashes and new leaders", {"kill": 3, "kill_leader": 2, "power": 1, "isolate_leader": 2, "isolate_follower": 2, "transfer": 3}, 0.6, maxmemory=300_000, clients=0, snapshot_entries=15, retain_bytes=0, think_s=0.08, chunk_bytes=20_000, segment_bytes=256 << 10),
+    Profile("waiting", "blocked clients on nodes that are partitioned, killed and deposed", {"kill": 3, "kill_leader": 3, "isolate_leader": 2, "isolate_follower": 2, "partition": 1, "transfer": 3, "power": 1, "power_all": 1, "break": 5, "one_way": 2, "half_open": 2}, 0.5, latency_s=0.004, retain_bytes=0, waiting=2, clients=1, snapshot_entries=60, think_s=0.1, request_s=1.0),
     Profile("forwarding", "plain clients that pipeline through one node each, while leaders die and links break", {"kill_leader": 4, "isolate_leader": 2, "transfer": 3, "break": 5, "half_open": 1, "one_way": 1, "isolate_follower": 1, "kill": 1}, 0.6, latency_s=0.004, snapshot_entries=80, pipelines=5, clients=1, think_s=0.05, request_s=2.0),
-    Profile("channels", "publishers and subscribers, at nodes that are cut off, killed and lead no more", {"kill": 2, "kill_leader": 2, "isolate_leader": 2, "partition": 1, "one_way": 1, "half_open": 1, "transfer": 3, "break": 4}, 0.7, publishers=2, clients=1, snapshot_entries=30, retain_bytes=0, think_s=0.15),
-    Profile("rot", "damaged and removed snapshots and logs, beside kills and partitions", {"rot": 4, "rot_log": 3, "lose_log": 2, "kill": 2, "partition": 1, "kill_leader": 1, "power_at_operation": 1}, snapshot_entries=15, retain_bytes=0, drain_s=20.0, think_s=0.04),
+    Profile("channels", "publishers and subscribers, on nodes that are partitioned, killed and deposed", {"kill": 2, "kill_leader": 2, "isolate_leader": 2, "partition": 1, "one_way": 1, "half_open": 1, "transfer": 3, "break": 4}, 0.7, publishers=2, clients=1, snapshot_entries=30, retain_bytes=0, think_s=0.15),
+    Profile("rot", "damaged and removed snapshots and logs, with kills and partitions", {"rot": 4, "rot_log": 3, "lose_log": 2, "kill": 2, "partition": 1, "kill_leader": 1, "power_at_operation": 1}, snapshot_entries=15, retain_bytes=0, drain_s=20.0, think_s=0.04),
     Profile("decay", "damaged and removed logs, while members change and leaders come and go", {"rot_log": 4, "lose_log": 2, "rot": 1, "join": 2, "remove": 1, "isolate_leader": 2, "transfer": 2, "kill_leader": 1, "power_at_operation": 2, "break": 1}, 0.7, reserve=2, drain_s=20.0, snapshot_entries=60, cache_bytes=256, think_s=0.03),
     Profile("members", "nodes added, promoted, removed, the leader too, with other faults", _MEMBERS | {"kill": 2, "partition": 2, "isolate_leader": 1, "transfer": 2, "break": 1}, 0.6, reserve=3, drain_s=20.0, think_s=0.05),
     Profile("replacements", "disks lost, nodes replaced, by log and by snapshot", {"replace": 4, "wipe": 4, "join": 2, "remove": 1, "move": 2, "power": 2, "kill_leader": 1}, 1.0, reserve=3, drain_s=20.0, snapshot_entries=25, retain_bytes=0, think_s=0.03),
     Profile("learners", "learners that come and go while leaders change", {"learner": 4, "join": 2, "remove": 3, "isolate_leader": 2, "kill_leader": 1, "transfer": 2}, 0.5, reserve=3, drain_s=20.0, snapshot_entries=60, think_s=0.03),
-    Profile("expelled", "a removed node that goes on, and does not know", {"expel": 1}, 2.5, reserve=3, drain_s=20.0, steady_leader=True),
-    Profile("catching_up", "followers that were away, state that takes long to send, a way that breaks", {"isolate_follower": 4, "kill": 4, "kill_leader": 1, "transfer": 1, "power": 2, "break": 6, "power_at_operation": 2}, 0.35, snapshot_entries=15, retain_bytes=0, think_s=0.05, value_bytes=400, latency_s=0.04, jitter_s=0.02, clients=8, chunk_bytes=100, ambush=0.6),
+    Profile("expelled", "a removed node that keeps running, unaware of its removal", {"expel": 1}, 2.5, reserve=3, drain_s=20.0, steady_leader=True),
+    Profile("catching_up", "followers that were away, state that takes long to send, links that break", {"isolate_follower": 4, "kill": 4, "kill_leader": 1, "transfer": 1, "power": 2, "break": 6, "power_at_operation": 2}, 0.35, snapshot_entries=15, retain_bytes=0, think_s=0.05, value_bytes=400, latency_s=0.04, jitter_s=0.02, clients=8, chunk_bytes=100, ambush=0.6),
     Profile("storm", "everything at once", {**_NETWORK, **_CRASHES, "transfer": 3, "clock_jump": 1, "slow_disk": 2, "disk_full": 1}, 0.5, snapshot_entries=40, retain_bytes=1024, hold_bytes=2048, clock_rate=0.05, duplicates=0.02, reorder=0.05, loss=0.01),
 )  # fmt: skip
 

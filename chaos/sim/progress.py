@@ -6,7 +6,7 @@ from persistence.apply_progress import EMPTY, ApplyProgress
 
 
 class ProgressFile:
-    """Survives a kill whole. A power cut leaves only what was synced."""
+    """An in-memory file that survives a kill intact. A power cut leaves only what was synced."""
 
     def __init__(self) -> None:
         self._cached = bytearray(EMPTY)

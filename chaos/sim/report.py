@@ -1,6 +1,4 @@
-"""What a search prints: a line for each profile, their sum, and every violation with the
-command that shows it again.
-"""
+"""Formats the output of a search: a row per profile, the totals, and each violation with its replay command."""
 
 from __future__ import annotations
 
@@ -17,22 +15,22 @@ from chaos.sim.world import Result
 Found = tuple[Plan, Result]
 
 NUMBERS: Final = ("virtual_s", "steps", "elections", "snapshots", "installed", "acknowledged", "unknown", "reads")
-"""Fields of a result that are added up."""
+"""The fields of a result that are summed."""
 HEADINGS: Final = (
     *("runs", "virt_s", "virt/s", "steps", "elected", "snapshot", "installed", "acked", "unknown", "reads"),
     *("faults", "violated"),
 )
 TAIL_LINES: Final = 40
-"""Of the trace, after the story of a violation."""
+"""The number of trace lines printed after the event summary of a violation."""
 
 
 @dataclass(slots=True)
 class Totals:
-    """Runs added up."""
+    """Statistics summed over several runs."""
 
     runs: int = 0
     seconds: float = 0.0
-    """Of real time."""
+    """The elapsed real time."""
     violated: int = 0
     numbers: Counter[str] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
@@ -40,7 +38,7 @@ class Totals:
     coverage: Counter[Cell] = field(default_factory=Counter)
 
     def add(self, result: Result) -> None:
-        """One more run."""
+        """Add one run."""
         self.runs += 1
         self.violated += bool(result.violation)
         self.numbers.update({name: getattr(result, name) for name in NUMBERS})
@@ -49,7 +47,7 @@ class Totals:
         self.coverage.update(result.coverage)
 
     def merge(self, other: Totals) -> None:
-        """All runs of ``other``."""
+        """Add all runs of ``other``."""
         self.runs += other.runs
         self.seconds += other.seconds
         self.violated += other.violated
@@ -60,12 +58,12 @@ class Totals:
 
 
 def heading() -> str:
-    """The first line of the table."""
+    """Return the table's header row."""
     return f"{'profile':<16}" + "".join(f"{one:>10}" for one in HEADINGS) + "  faults by kind"
 
 
 def row(name: str, totals: Totals) -> str:
-    """A line of the table."""
+    """Return one row of the table."""
     virtual = totals.numbers["virtual_s"]
     cells = (
         totals.runs,
@@ -79,12 +77,12 @@ def row(name: str, totals: Totals) -> str:
 
 
 def counts(counter: Counter[str]) -> str:
-    """``kind:count``, sorted by kind."""
+    """Format a counter as ``kind:count`` pairs, sorted by kind."""
     return " ".join(f"{kind}:{count}" for kind, count in sorted(counter.items()))
 
 
 def broken(found: Sequence[Found], profiles: Sequence[str]) -> str:
-    """How many runs of each profile broke which promise first; a run ends there."""
+    """Tabulate the failed runs by profile and kind of violation. A run stops at its first violation."""
     seen = Counter((plan.profile, result.kind) for plan, result in found)
     kinds = sorted({kind for _, kind in seen})
     widths = [max(len(kind), 4) + 2 for kind in kinds]
@@ -99,7 +97,7 @@ def broken(found: Sequence[Found], profiles: Sequence[str]) -> str:
 
 
 def violations(found: Sequence[Found]) -> str:
-    """A line for each kind of violation of each profile, with the seeds and the command for the first of them."""
+    """List each kind of violation per profile, with its seeds and the replay command for the first."""
     groups: dict[tuple[str, str], list[Found]] = {}
     for plan, result in found:
         groups.setdefault((plan.profile, result.kind), []).append((plan, result))
@@ -114,12 +112,12 @@ def violations(found: Sequence[Found]) -> str:
 
 
 def story(result: Result, lines: int = TAIL_LINES) -> str:
-    """What happened, from the beginning without messages, and the last steps with them."""
+    """Format a run's events: all of them without messages, followed by the last steps with messages."""
     return "\n".join([*result.notes, "the last of it, with messages:", *result.tail[-lines:]])
 
 
 def shrunk(was: Size, shrinker: Shrinker) -> str:
-    """A violation in its smallest run, and the command that shows it again."""
+    """Format a shrunk violation and the command that replays it."""
     plan, result = shrinker.plan, shrinker.result
     return "\n".join(
         (

@@ -1,4 +1,4 @@
-"""A simulated group and what is around it: what clients, operators and faults find, and act on."""
+"""A simulated cluster and its environment, on which clients, operators and faults act."""
 
 from __future__ import annotations
 
@@ -19,11 +19,12 @@ from raftkv.consensus.core import Timing
 
 
 class Scene:
-    """Of one run."""
+    """The nodes, network, scheduler, checkers and history of one run."""
 
     late = False
-    """What was never answered may take effect after what was asked for later, which linearizability allows and our
-    leaders never do. Clients then go on with another key, so that what they may demand of each stays simple."""
+    """Whether a write of unknown outcome may take effect after later writes. Linearizability allows that, but raftkv
+    never does it. If set, clients switch to a new key after such a write, which keeps the checks simple.
+    """
 
     def __init__(self, seed: int, profile: Profile, nodes: int) -> None:
         self.seed = seed
@@ -37,7 +38,7 @@ class Scene:
         self.checks = self.make_checks()
         self.history = History()
         self.ids = [f"n{number}" for number in range(1, nodes + 1)]
-        """Of the nodes that are in use."""
+        """The ids of the nodes in use."""
         reserve = [f"n{number}" for number in range(nodes + 1, nodes + 1 + profile.reserve)]
         everybody = [*self.ids, *reserve]
         self.members: dict[str, Member] = {}
@@ -47,57 +48,59 @@ class Scene:
             self.members[node_id] = self.make_member(node_id)
         self.operator = Operator(self, reserve)
         self.final_checks: list[Callable[[Member], None]] = []
-        """Added by faults; each gets the leader once the group has settled, and raises Violation."""
+        """Checks added by faults. Each is called with the leader once the cluster has settled, and may raise
+        Violation.
+        """
         self.notes: list[str] = []
         self.guards: Counter[str] = Counter()
         self.hushed_until = 0.0
-        """Clients only read until then."""
+        """Clients only read until this time."""
         self.dated_s = 0.0
-        """When a leader began last with its own date, because it had just started: keys may go early by it."""
+        """When a freshly restarted leader last fell back to its own wall clock, which may make keys expire early."""
         self.time_is_known = True
-        """To whoever led last."""
+        """Whether the most recent leader knew the cluster time."""
         self.storming = False
         self.healed_s = float("inf")
         self.draining = False
         self.trace = Trace()
 
-    # -- what it is made of
+    # -- factories
     def make_checks(self) -> Checks:
-        """What is judged after each step."""
+        """Create the checker that runs after each step."""
         return Checks(self.on_leader)
 
     def make_member(self, node_id: str) -> Member:
-        """A node, not started yet."""
+        """Create a node without starting it."""
         return Member(self, node_id, self.ids)
 
     # -- the trace
     def on_leader(self, member: Node, term: int) -> None:
-        """A node begins to lead."""
+        """Record a newly elected leader."""
         if not (member.knows_time and self.time_is_known):
             self.dated_s = self.scheduler.now
         self.time_is_known = member.knows_time
         self.note("leads", member.id, f"term {term}")
 
     def note(self, kind: str, where: str, text: str) -> None:
-        """A line of the trace."""
+        """Add an event to the trace."""
         self.trace.note(self.scheduler.now, kind, where, text)
         self.notes.append(line(self.scheduler.now, where, kind, text))
 
     # -- what faults use
     def leader(self) -> Member | None:
-        """Who leads in the highest term, if anybody does."""
+        """Return the leader with the highest term, or None."""
         leading = [one for one in self.members.values() if one.up and one.replica.core.is_leader]
         return max(leading, key=lambda one: one.replica.core.term, default=None)
 
     def crash(self, member: Member, *, power: bool) -> None:
-        """End a process, and start it again later if nobody else has planned to."""
+        """Crash a node. It restarts after six seconds, unless an earlier restart is planned."""
         self.collect(member)
         member.crash(power=power)
         self.note("crash", member.id, "power" if power else "kill")
         self.scheduler.after(6.0, self.restart, member, member.incarnation)
 
     def plan_crash(self, member: Member, delay_s: float) -> None:
-        """Kill a process later, unless it has ended by then; it is started again."""
+        """Kill and restart a node after a delay, unless it has crashed by then."""
         incarnation = member.incarnation
 
         def strike() -> None:
@@ -108,7 +111,7 @@ class Scene:
         self.scheduler.after(delay_s, strike)
 
     def end(self, member: Member) -> None:
-        """End a process for good."""
+        """Stop a node permanently."""
         if member.up:
             self.collect(member)
             member.crash(power=False)
@@ -116,7 +119,7 @@ class Scene:
         self.note("end", member.id, f"disk {member.disk_id}")
 
     def power_cut(self, member: Member) -> None:
-        """The power of a node goes in the middle of a file operation (see the fault ``power_at_operation``)."""
+        """Handle a power cut inside a file operation (see the fault ``power_at_operation``)."""
         self.note("power", member.id, "cut inside a file operation")
         self.crash(member, power=True)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 START_S: Final = 1.0
-"""Time begins after 0: the engine's "at once" is the instant 0."""
+"""Virtual time starts after 0, because the engine uses a deadline of 0 to mean "immediately"."""
 
 
 class Scheduler:
@@ -30,7 +30,7 @@ class Scheduler:
         heapq.heappush(self._queue, (max(time_s, self.now), self._order, work, args))
 
     def run_until(self, end_s: float) -> None:
-        """Run everything that is due before ``end_s``, then let it be ``end_s``."""
+        """Run all events due before ``end_s``, then set the time to ``end_s``."""
         queue, pop = self._queue, heapq.heappop
         while queue and queue[0][0] < end_s:
             self.now, _, work, args = pop(queue)

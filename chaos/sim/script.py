@@ -1,11 +1,11 @@
-"""Golden scripts: a schedule that somebody thought out, played on the production code, and what came of it.
+"""Golden scripts: hand-written schedules that run on the production code, stored with their expected output.
 
-    python -m chaos.sim.script FILE...            play, and show where the outcome is another than the file says
-    python -m chaos.sim.script --rewrite FILE...  write the outcome into the files
-    python -m chaos.sim.script --verbs            what a script may say
+    python -m chaos.sim.script FILE...            run, and show where the output differs from the file
+    python -m chaos.sim.script --rewrite FILE...  write the actual output into the files
+    python -m chaos.sim.script --verbs            list the available verbs
 
-A script is text. Lines that begin with ``#`` are for its reader. A block is one or more commands, a line ``----``, and
-the outcome, up to an empty line::
+A script is a text file. Lines that begin with ``#`` are comments. A block is one or more commands, a line ``----``, and
+the expected output, up to an empty line::
 
     campaign n1
     deliver n1->n2
@@ -14,17 +14,17 @@ the outcome, up to an empty line::
     n1 => n2 pre-vote term 2 last 5/1
       n2 -> n1 pre-vote-granted term 2
 
-``n1 -> n2`` is a message that n1 sends, ``n1 => n2`` one that arrives; what follows from an arrival stands below it,
-further in. Other lines tell the new state of a node, an answer to a client, or ``VIOLATION`` with the safety property
-(:mod:`chaos.sim.checks`) that no longer holds. ``5/1`` is the log's entry 5, of term 1.
+``n1 -> n2`` is a message that n1 sends, and ``n1 => n2`` a message that arrives, with its effects indented below it.
+Other lines show a node's new state, a reply to a client, or ``VIOLATION`` with the broken safety property
+(:mod:`chaos.sim.checks`). ``5/1`` means log entry 5, of term 1.
 
-Nothing moves by itself. A message is under way until the script delivers or drops it; clocks stand until ``advance``
-(or a verb that says so) moves them. A disk completes each sync at once, unless it is stalled. The first entry of each
-log is the engine's own, 1/0. After the ``cluster`` nobody leads.
+Nothing happens on its own. A message stays in flight until the script delivers or drops it, and clocks stand still
+until ``advance`` or another verb moves them. Syncs complete immediately unless the disk is stalled. The first entry of
+every log is the engine's own, 1/0. There is no leader after ``cluster``.
 
-Verbs that choose messages (``deliver``, ``drop``, ``hold``, ``duplicate``) take, in any order, a direction (``n1->n2``;
-``n1,n3->*``), a kind (``append-entries``, ``vote``), ``nth=2`` for the second of those that fit, or ``last``. Without
-any of these they mean all. A held message is meant only if the word ``held`` is there. To mean none is an error.
+Verbs that select messages (``deliver``, ``drop``, ``hold``, ``duplicate``) take, in any order, a direction (``n1->n2``,
+``n1,n3->*``), a kind (``append-entries``, ``vote``), and ``nth=2`` for the second match or ``last``. Without a filter
+they select all messages. Held messages are selected only with the word ``held``. An empty selection is an error.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ from chaos.sim.world import pinned
 
 RULE: Final = "----"
 NOTE_LINES: Final = 60
-"""With an error: so much of what was played before."""
+"""How many lines of preceding output accompany an error."""
 
 
 @dataclass(slots=True)
 class Block:
-    """``text`` is what stands before it: comments and empty lines."""
+    """Commands and their expected output. ``text`` holds the preceding comments and empty lines."""
 
     text: list[str]
     commands: list[str]
@@ -58,7 +58,7 @@ class Block:
 
 
 def parse(text: str) -> tuple[list[Block], list[str]]:
-    """Blocks, and the lines after the last one."""
+    """Parse a script into its blocks and the lines after the last block."""
     blocks: list[Block] = []
     before: list[str] = []
     lines = enumerate(text.splitlines(), 1)
@@ -74,7 +74,7 @@ def parse(text: str) -> tuple[list[Block], list[str]]:
 
 
 def _until(lines: Iterator[tuple[int, str]], into: list[str], end: str) -> bool:
-    """Take lines up to ``end``; False when an empty line comes first."""
+    """Append lines to ``into`` until ``end``. Return False if an empty line or the end of the file comes first."""
     for _, line in lines:
         if line in (end, ""):
             return line == end
@@ -83,7 +83,7 @@ def _until(lines: Iterator[tuple[int, str]], into: list[str], end: str) -> bool:
 
 
 def play(script: Script, block: Block) -> list[str]:
-    """The outcome of a block's commands. Raises ScriptError."""
+    """Run a block's commands and return their output. Raises ScriptError."""
     lines: list[str] = []
     for command in block.commands:
         if len(block.commands) > 1:
@@ -103,13 +103,13 @@ def play(script: Script, block: Block) -> list[str]:
 
 
 def prepared(stack: ExitStack) -> Script:
-    """A script that has not begun; ``stack`` puts back what it changes."""
+    """Return a fresh script context. Closing ``stack`` undoes its global patches."""
     stack.enter_context(pinned())
     return Script(stack)
 
 
 def played(text: str) -> str:
-    """The script with the outcome that it has now. Raises ScriptError."""
+    """Run a script and return its text with the actual output. Raises ScriptError."""
     blocks, rest = parse(text)
     lines: list[str] = []
     with ExitStack() as stack:
@@ -124,18 +124,18 @@ def played(text: str) -> str:
 
 
 def difference(path: Path) -> str:
-    """What the script's outcome has other than its file says; empty when nothing. Raises ScriptError."""
+    """Return a diff between the file and the script's actual output, or an empty string. Raises ScriptError."""
     text = path.read_text(encoding="utf-8")
     now = played(text)
     return "\n".join(difflib.unified_diff(text.splitlines(), now.splitlines(), str(path), "played now", lineterm=""))
 
 
 def main(argv: list[str] | None = None) -> int:
-    """See the module."""
+    """Run the command line described in the module docstring."""
     parser = argparse.ArgumentParser(prog="python -m chaos.sim.script", description="Plays golden scripts.")
     parser.add_argument("files", nargs="*", type=Path)
     parser.add_argument("--rewrite", action="store_true", help="write the outcome into the files")
-    parser.add_argument("--verbs", action="store_true", help="what a script may say")
+    parser.add_argument("--verbs", action="store_true", help="list the available verbs")
     options = parser.parse_args(argv)
     if options.verbs:
         print("\n".join(inspect.cleandoc(function.__doc__ or "") for function in VERBS.values()))

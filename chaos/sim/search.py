@@ -1,4 +1,4 @@
-"""Run many plans, print the table as it grows, and every violation at the end."""
+"""Runs many plans, prints the results table as it grows, and reports every violation at the end."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ from chaos.sim.stock import simulate_stock
 from chaos.sim.world import Result, simulate
 
 AHEAD: Final = 4
-"""Runs given out for each process: the others go on while the next one in order is awaited."""
+"""Runs queued per worker process, so that workers stay busy while results are collected in order."""
 
 
 @dataclass(frozen=True, slots=True)
 class Show:
-    """What is printed beside the table."""
+    """The optional output to print in addition to the table."""
 
     trace: int = 0
-    """Tell the story of each run, with so many of its last messages."""
+    """If nonzero, print each run's events with this many of its last messages."""
     hashes: bool = False
     guards: bool = False
     coverage: bool = False
 
 
 def run(plan: Plan, lines: int = 0) -> Result:
-    """The same plan gives the same result, in any process. ``lines``: as for :func:`simulate`."""
+    """Run a plan. The result is the same in any process. ``lines`` is as for :func:`simulate`."""
     if plan.engine == STOCK:
         return simulate_stock(plan.seed, plan.weather(), plan.nodes, plan.faults, lines=lines)
     if plan.engine == EVENTUAL:
@@ -47,14 +47,14 @@ def run(plan: Plan, lines: int = 0) -> Result:
 
 
 class Runner:
-    """Makes runs: here, or in ``jobs`` processes."""
+    """Runs plans in this process, or in a pool of ``jobs`` processes."""
 
     def __init__(self, jobs: int, pool: ProcessPoolExecutor | None) -> None:
         self._jobs = jobs
         self._pool = pool
 
     def results(self, plans: Iterable[Plan], lines: int) -> Generator[Found, None, None]:
-        """In the order of the plans, wherever they were made."""
+        """Yield each plan with its result, in the order of ``plans``."""
         if self._pool is None:
             for plan in plans:
                 yield plan, run(plan, lines)
@@ -76,7 +76,7 @@ class Runner:
 
 @contextmanager
 def runner(jobs: int) -> Iterator[Runner]:
-    """Ends its processes."""
+    """Provide a Runner, and shut down its worker processes afterwards."""
     if jobs == 1:
         yield Runner(1, None)
         return
@@ -85,15 +85,15 @@ def runner(jobs: int) -> Iterator[Runner]:
 
 
 def _ignore_alarms() -> None:
-    """What the engine calls critical is what is looked for here."""
+    """Silence the engine's critical log messages, which the simulation provokes on purpose."""
     logging.getLogger("pysyncobj").addHandler(logging.NullHandler())
 
 
 def search(choice: Choice, show: Show, *, first: bool, shrink_runs: int, jobs: int = 1) -> list[Found]:
-    """All runs with a violation; ``first``: at most one for each profile; ``jobs`` processes make the runs.
+    """Run all plans in ``jobs`` processes and return those with a violation; with ``first``, at most one per profile.
 
-    Of each kind that a profile shows, the first is made smaller, with up to ``shrink_runs`` runs; not if the choice
-    names the faults, as the command for a run that was made smaller does.
+    The first violation of each kind in each profile is shrunk, using up to ``shrink_runs`` runs. Shrinking is skipped
+    if the faults are listed explicitly, as they are in the replay command of a shrunk run.
     """
     _ignore_alarms()
     with runner(jobs) as workers:

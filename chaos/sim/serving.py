@@ -1,4 +1,4 @@
-"""What a server puts around a replica, for a simulated node: the production readers, and the time that leaders give."""
+"""Runs the production read path and leader timekeeping on a simulated node."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from raftkv.server.reads import Readers
 from raftkv.server.writes import LeaderTime, tick_group
 
 FORWARD_S: Final = 0.001
-"""From a node to its leader, or until it tries again."""
+"""The delay for forwarding a request to the leader, and between retries."""
 
 
 class _Read(Ticket):
-    """One command of one client."""
+    """A single read command from a client."""
 
     __slots__ = ("_done",)
 
@@ -35,7 +35,7 @@ class _Read(Ticket):
 
 
 class _Uncounted:
-    """Takes the place of the server's accounting."""
+    """A stub for the server's accounting."""
 
     hits = misses = 0
 
@@ -43,13 +43,13 @@ class _Uncounted:
         self.monotonic = monotonic
 
     def tickets(self, _tickets: object, _started: float) -> None:
-        """They were answered."""
+        """Ignore completed requests."""
 
     alone = tickets
 
 
 class Serving:
-    """Of one life of a node. Its clock is the member's, which is as wrong as the profile wants."""
+    """The readers and leader time of one node incarnation. They use the node's clock, with the profile's skew."""
 
     def __init__(self, member: Node) -> None:
         self._member = member
@@ -62,17 +62,18 @@ class Serving:
         self._ticking = False
 
     def read(self, command: list[bytes], done: Done, consistency: Consistency) -> None:
-        """A client asks; the barrier begins at once."""
+        """Run a client's read, starting its barrier immediately."""
         self.readers.of(consistency).add(_Read(command, done))
         while self._turn:
             self._turn.pop()()
 
     def keep_time(self) -> None:
-        """What a server does now and then while there are keys that can expire."""
+        """Run the server's periodic expiry work: followers sync their time, and the leader proposes ticks."""
         member = self._member
         due_ms = member.machine.next_expiry_ms
         if not member.replica.core.is_leader:
-            # A server also asks once after its start; here only where it matters, and scripts show no such questions.
+            # A real server also syncs once at startup. Do so only in profiles that need it, to keep script output
+            # clean.
             matters = member.profile.expiring or member.profile.waiting
             if due_ms is not None or (matters and not self.time.is_known):
                 self.time.follow(member.read_barrier)
@@ -84,7 +85,9 @@ class Serving:
         self._ticking = False
 
     def _let_pass(self, done: Applied) -> None:
-        """Order an entry that only lets time pass, at whoever leads; as a server's forwarder, until one does."""
+        """Propose a tick entry, which only advances time, on the leader. Like the forwarder, retry until
+        there is one.
+        """
         member = self._member
         life, until = member.incarnation, member.monotonic() + member.timing.request_s
         waiting = [done]
@@ -93,7 +96,7 @@ class Serving:
             while waiting:
                 waiting.pop()(index, error)
 
-        member.later(member.timing.request_s, end, None, None)  # a leader that crashes answers nothing
+        member.later(member.timing.request_s, end, None, None)  # a crashed leader never replies
 
         def ask() -> None:
             leader = member.others.get(member.replica.core.engine.leader_id)

@@ -1,8 +1,8 @@
-"""A failing run made smaller: fewer nodes, clients and faults, a shorter storm, and still the same promise broken.
+"""Shrinks a failing run to fewer nodes, clients and faults and a shorter fault phase, keeping the same violation.
 
-Faults are left out by delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input",
-2002): halves first, then ever smaller parts. Each step is a run of the simulator, so the effort is counted in runs and
-bounded; the outcome depends on nothing but the plan and the bound.
+Faults are removed by delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input",
+2002): halves first, then smaller and smaller parts. Each step is a simulator run, so the effort is bounded by a number
+of runs. The outcome depends only on the plan and that bound.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from chaos.sim.world import Result
 
 CLIENTS: Final = (1, 2, 3, 4, 6, 8, 12, 16)
 AFTER_LAST_FAULT_S: Final = (0.1, 0.5, 1.0, 2.0, 4.0)
-"""How long the storm may have to go on after its last fault: until then nothing is healed."""
+"""Candidate durations for the fault phase after its last fault. Nothing is healed until the phase ends."""
 
 Run = Callable[[Plan], Result]
 
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """What a reader of the trace has to follow."""
+    """The size of a run, which determines how hard its trace is to read."""
 
     nodes: int
     clients: int
@@ -36,13 +36,13 @@ class Size:
 
 
 def size(plan: Plan, result: Result) -> Size:
-    """Of a run that was made."""
+    """Return the size of a completed run."""
     weather = plan.weather()
     return Size(plan.nodes, weather.clients, len(result.done), weather.storm_s)
 
 
 class Shrinker:
-    """Holds the smallest failing run so far. ``result`` must be what ``plan`` gives, with a violation."""
+    """Tracks the smallest failing run found so far. ``result`` must be the failing result of ``plan``."""
 
     def __init__(self, plan: Plan, result: Result, runs_max: int, run: Run) -> None:
         self.plan = plan
@@ -52,7 +52,7 @@ class Shrinker:
         self._run = run
 
     def shrink(self) -> None:
-        """Until nothing gets smaller, or ``runs_max`` runs were made."""
+        """Shrink until nothing gets smaller, or ``runs_max`` runs have been used."""
         self._any(replace(self.plan, nodes=nodes) for nodes in NODES if nodes < self.plan.nodes)
         self._keep_what_happened()
         before = None
@@ -63,7 +63,7 @@ class Shrinker:
             self._shorter_storm()
 
     def _fails(self, plan: Plan) -> bool:
-        """Whether ``plan`` breaks the same promise; if so, it is the smallest so far."""
+        """Return whether ``plan`` causes the same kind of violation. If so, keep it as the smallest so far."""
         if self.runs >= self._runs_max:
             return False
         self.runs += 1
@@ -78,7 +78,7 @@ class Shrinker:
         return any(self._fails(plan) for plan in plans)
 
     def _keep_what_happened(self) -> None:
-        """To leave out what did not happen changes nothing, and costs no run."""
+        """Drop the faults that were never injected, which changes nothing and needs no run."""
         self.plan = replace(self.plan, faults=frozenset(self.result.done))
 
     def _fewer_clients(self) -> None:
@@ -121,6 +121,6 @@ class Shrinker:
 
 
 def _split(numbers: list[int], parts: int) -> list[list[int]]:
-    """``parts`` runs of almost equal length; ``parts`` is at most the length."""
+    """Split ``numbers`` into ``parts`` slices of nearly equal length. ``parts`` must not exceed the length."""
     ends = [len(numbers) * number // parts for number in range(parts + 1)]
     return [numbers[a:b] for a, b in pairwise(ends)]

@@ -1,10 +1,10 @@
-"""A group whose network, disks and clocks stand still until somebody moves them: what a script acts on.
+"""The cluster that golden scripts drive: its network, disks and clocks advance only on command.
 
-The nodes are those of the simulation (:class:`chaos.sim.member.Member`): production replica, state machine, log and
-snapshot store. Around them nothing happens by chance. A message that is sent lies in :attr:`Wire.flights` until it is
-taken from there; each node has a clock of its own; a sync completes at once, unless the disk is stalled; a power cut
-takes everything that was not synced. The safety checks see every step, and tell instead of ending the run, so that a
-script with a guard switched off can go on to show what the fault leads to.
+The nodes are the simulation's (:class:`chaos.sim.member.Member`), with the production replica, state machine, log and
+snapshot store, but nothing around them is random. A sent message stays in :attr:`ManualNetwork.flights` until it is
+delivered or dropped. Each node has its own clock. A sync completes immediately unless the disk is stalled, and a power
+cut loses everything unsynced. The invariant checks record violations instead of ending the run, so a script with a
+guard disabled can show the consequences.
 """
 
 from __future__ import annotations
@@ -34,21 +34,23 @@ from raftkv.machine.batch import OPEN, PLAIN, Group, Run, encode_group, groups
 from raftkv.replicator import MembershipChange
 
 INSTANT_S: Final = 0.0005
-"""What a node does within so long of an event belongs to it: its next tick, a sync."""
+"""Work due within this time of an event, such as a tick or a sync, runs as part of that event."""
 INSTANT_CALLS_MAX: Final = 200
-"""A node that waits for a stalled disk may tick again and again."""
+"""The limit on callbacks per instant, because a node waiting for a stalled disk may tick indefinitely."""
 STALLED: Final = math.inf
 CLIENT_S: Final = 1.0
-"""Answers reach clients within so long, which is another clock than the nodes'."""
+"""The time within which replies reach clients, on a clock separate from the nodes' clocks."""
 SESSION_TTL_MS: Final = 100_000_000_000
 UNSEEN: Final = frozenset({"sequence", "round", "request", "now_ms", "data", "offset", "total_bytes", "seal"})
-"""Fields of messages that are not shown: they pair questions with answers, or depend on a compressor's version."""
+"""Message fields hidden from script output: they only match replies to requests, or depend on the compressor
+version.
+"""
 
 _Item = TypeVar("_Item")
 
 
 class NothingKept(Random):
-    """A power cut (:meth:`chaos.disk.Disk.power_cut`) draws from it what survives: nothing that was not synced."""
+    """A random generator that makes :meth:`chaos.disk.Disk.power_cut` lose all unsynced data."""
 
     def choice(self, seq: Sequence[_Item]) -> _Item:  # type: ignore[override]  # the base class asks for less of seq
         return seq[0]
@@ -58,7 +60,7 @@ class NothingKept(Random):
 
 
 class Clock:
-    """A time that moves when it is told to, and what is due then."""
+    """A manually advanced clock with a queue of timers."""
 
     def __init__(self) -> None:
         self.now = START_S
@@ -71,7 +73,9 @@ class Clock:
         heapq.heappush(self._queue, (self.now + delay_s, self._order, work, args))
 
     def settle(self) -> None:
-        """Run what is due within an instant, and some of what follows. Time stands still."""
+        """Run the work that is due within an instant, including a bounded amount of follow-up work, without advancing
+        time.
+        """
         for _ in range(INSTANT_CALLS_MAX):
             if not self._queue or self._queue[0][0] > self.now + INSTANT_S:
                 return
@@ -79,7 +83,7 @@ class Clock:
             work(*args)
 
     def run(self, seconds: float) -> None:
-        """Let so much time pass."""
+        """Advance the clock by ``seconds``, running due timers."""
         end = self.now + seconds
         while self._queue and self._queue[0][0] <= end:
             due, _, work, args = heapq.heappop(self._queue)
@@ -90,13 +94,13 @@ class Clock:
 
 @dataclass(eq=False, slots=True)
 class Flight:
-    """A message under way."""
+    """A message in flight."""
 
     source: str
     target: str
     message: Message
     held: bool = False
-    """It is only delivered when it is asked for by that word."""
+    """Whether the message is delivered only when a script selects it with ``held``."""
     lost: bool = False
 
     @property
@@ -108,17 +112,17 @@ class Flight:
 
 
 class Wire:
-    """Takes the place of :class:`chaos.sim.network.Network`: nothing arrives by itself."""
+    """Replaces :class:`chaos.sim.network.Network`. Messages arrive only when a script delivers them."""
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
         self.flights: list[Flight] = []
         self.cuts: set[tuple[str, str]] = set()
         self._closed: set[tuple[str, str]] = set()
-        """Where a handshake failed: nothing leaves from one to the other."""
+        """The directions in which the handshake failed, so that nothing can be sent."""
 
     def send(self, source: str, target: str, message: Message) -> bool:
-        """Lost without a word when a partition lies between."""
+        """Put a message in flight. It is silently lost if a partition separates the nodes."""
         if not self._stage.members[target].up or (source, target) in self._closed:
             return False
         flight = Flight(source, target, message, lost=(source, target) in self.cuts)
@@ -128,10 +132,10 @@ class Wire:
         return True
 
     def partition(self, sides: list[list[str]]) -> None:
-        """Nothing gets from one side to another; what is in flight between them is lost, unless it is held.
+        """Partition the nodes into ``sides``. Messages in flight between sides are lost unless they are held.
 
-        Who is on two sides talks to both.
-        It takes the place of an earlier partition: connections that were cut and are not any more are made anew.
+        A node on two sides is connected to both. This replaces any earlier partition, and healed connections are
+        reopened.
         """
         before, named = self.cuts, {one for side in sides for one in side}
         self.cuts = {(a, b) for a in named for b in named if a != b and not any({a, b} <= {*side} for side in sides)}
@@ -143,13 +147,13 @@ class Wire:
                 self.redial(source, target)
 
     def dial_all(self, source: str) -> None:
-        """A process started: connections to it and from it are made."""
+        """Open the connections to and from a newly started node."""
         for peer in self._stage.members:
             if peer != source:
                 self.redial(source, peer)
 
     def redial(self, source: str, target: str) -> None:
-        """Both connections are made, if one of the two wants to talk to the other."""
+        """Open both connections, if either node dials the other."""
         one, other = self._stage.members[source], self._stage.members[target]
         pairs = {(source, target), (target, source)}
         if one.up and other.up and (one.dials(target) or other.dials(source)):
@@ -159,12 +163,12 @@ class Wire:
             self._closed |= pairs
 
     def try_again(self, node_id: str) -> None:
-        """Handshakes of the node that failed: nodes dial until they are let in, or are members no more."""
+        """Retry the node's failed handshakes, as real nodes do until they are admitted or removed."""
         for pair in sorted(pair for pair in self._closed if node_id in pair):
             self.redial(*pair)
 
     def process_ended(self, node_id: str) -> None:
-        """What was on its way to it is lost; what it has sent may still arrive."""
+        """Drop the messages in flight to a crashed node. Messages that it sent may still arrive."""
         self.flights = [one for one in self.flights if one.target != node_id]
         for peer in self._stage.members:
             if peer != node_id:
@@ -182,13 +186,13 @@ class Wire:
 
 
 class Actor(Member):
-    """A node with a clock of its own, and a disk that can be stalled."""
+    """A node with its own clock and a disk that can be stalled."""
 
     def __init__(self, stage: Stage, node_id: str, peers: list[str]) -> None:
         self.registers = stage.disks
         super().__init__(
             cast("Surroundings", stage), node_id, peers
-        )  # the stage has what a member uses of its surroundings
+        )  # the scripted cluster has every attribute that a node uses
         self.joins = not peers
         self.clock = Clock()
         self.stalled = False
@@ -226,7 +230,7 @@ class Actor(Member):
             self.clock.after(delay_s, self._run_later, self.incarnation, work, args)
 
     def sync(self) -> bool:
-        """The sync that is under way completes; False when there is none."""
+        """Complete the sync in progress. Return False if there is none."""
         syncs, self._syncs = self._syncs, []
         for incarnation, work, args in syncs:
             self._run_later(incarnation, work, args)
@@ -238,13 +242,13 @@ class Actor(Member):
         super().crash(power=power)
 
     def arrive(self, source: str, message: Message) -> None:
-        """A message is delivered."""
+        """Deliver a message to this node."""
         self.call(self.replica.receive, source, message)
         if self.up:
             self.schedule_tick()
 
     def state(self) -> str:
-        """One line: role, term, vote, the log's last entry (index/term), commit index."""
+        """Describe the node in one line: role, term, vote, last entry (index/term) and commit index."""
         if not self.up:
             return "down"
         core, log = self.replica.core, self.log
@@ -268,7 +272,7 @@ class Actor(Member):
 
 
 class Watch(Checks):
-    """The simulation's checks; a violation is told, once, and the script goes on."""
+    """Runs the invariant checks, but records each violation once and lets the script continue."""
 
     def __init__(self, stage: Stage) -> None:
         super().__init__()
@@ -276,7 +280,7 @@ class Watch(Checks):
         self._told: set[str] = set()
 
     def tell(self, violation: Violation) -> None:
-        """A property does not hold."""
+        """Record a violation, unless it has been recorded before."""
         if str(violation) not in self._told:
             self._told.add(str(violation))
             self._stage.violations.append(f"VIOLATION {violation}")
@@ -302,11 +306,11 @@ class Watch(Checks):
 
 @dataclass(slots=True)
 class Stage:
-    """The group, and what has happened since :meth:`report` was called last. Use it inside ``world.pinned()``."""
+    """The scripted cluster, and the events since the last :meth:`report`. Use it inside ``pinned()``."""
 
     nodes: int
     disks: bool = False
-    """Nodes say which disk they have and where they are, and the group remembers."""
+    """Whether nodes register their disk ids and addresses with the cluster."""
     label: str = "script"
     timing: Timing = field(default_factory=Timing)
     profile: Profile = field(
@@ -318,14 +322,14 @@ class Stage:
     checks: Watch = field(init=False)
     network: Wire = field(init=False)
     sent: list[Flight] = field(default_factory=list)
-    """Since the last report."""
+    """The messages sent since the last report."""
     _answers: list[str] = field(default_factory=list)
     _states: dict[str, str] = field(default_factory=dict)
     _sessions: dict[str, bytes] = field(default_factory=dict)
     _acknowledged: dict[str, list[str]] = field(default_factory=dict)
-    """Values that a key had one after the other, unless it could expire."""
+    """The successive acknowledged values of each key, excluding writes with a TTL."""
     _gone: set[str] = field(default_factory=set)
-    """Keys that somebody saw gone, and nobody has set since."""
+    """Keys that a read found missing and that have not been set since."""
 
     def __post_init__(self) -> None:
         self.checks, self.network = Watch(self), Wire(self)
@@ -337,32 +341,32 @@ class Stage:
         self.settle()
 
     def make_member(self, node_id: str, peers: list[str]) -> Actor:
-        """A node, not started yet."""
+        """Create a node without starting it."""
         return Actor(self, node_id, peers)
 
     # -- what happens
     def note(self, kind: str, where: str, text: str) -> None:
-        """A script says itself what it does."""
+        """Ignore trace events. A script's commands already show what happens."""
 
     def power_cut(self, member: Member) -> None:
-        """The power of a node goes in the middle of a file operation."""
+        """Handle a power cut inside a file operation."""
         member.crash(power=True)
 
     def settle(self) -> None:
-        """After each move: the nodes do what is due, clients get their answers. No time passes."""
+        """Run the nodes' due work and deliver replies to clients, without advancing any node's clock."""
         for member in self.members.values():
             if member.up:
                 member.clock.settle()
         self.scheduler.run(CLIENT_S)
 
     def deliver(self, flight: Flight) -> None:
-        """The message arrives."""
+        """Deliver a message in flight."""
         self.network.flights.remove(flight)
         self.members[flight.target].arrive(flight.source, flight.message)
         self.settle()
 
     def report(self, *, messages: bool = True) -> list[str]:
-        """What changed since the last call: states, messages sent, answers to clients, violations."""
+        """Return what changed since the last call: states, messages sent, replies to clients and violations."""
         changed: dict[str, list[str]] = {}
         for node_id, member in self.members.items():
             state = member.state()
@@ -378,7 +382,7 @@ class Stage:
 
     # -- clients
     def open_session(self, node_id: str, name: str) -> None:
-        """A client opens a session, which requests refer to by ``name``."""
+        """Open a client session, which later requests refer to by ``name``."""
 
         def done(result: Any, error: RaftKVError | None) -> None:
             if error is None:
@@ -389,7 +393,7 @@ class Stage:
         self.settle()
 
     def propose(self, node_id: str, words: list[str], session: str, sequence: int) -> None:
-        """A client writes; with a session, as its request number ``sequence``."""
+        """Submit a write. In a session, ``sequence`` is its request number."""
         run = Run(self._sessions[session], sequence, sequence - 1) if session else None
 
         def done(result: Any, error: RaftKVError | None) -> None:
@@ -405,20 +409,20 @@ class Stage:
         self.settle()
 
     def join(self, node_id: str) -> None:
-        """A node that belongs to no group starts, connected to all."""
+        """Start a node that is not yet a member, connected to all other nodes."""
         self.members[node_id] = Actor(self, node_id, [])
         self.members[node_id].start()
         self.settle()
 
     def change(self, node_id: str, change: MembershipChange) -> None:
-        """Somebody asks for a change of the members."""
+        """Request a membership change on ``node_id``."""
         member = self.members[node_id]
         done = self._operator(node_id, f"{type(change).__name__.lower()} {change.node_id}")
         member.call(member.replica.membership.change, change, lambda _, error: done(error))
         self.settle()
 
     def transfer(self, node_id: str, target: str) -> None:
-        """Somebody asks for another leader."""
+        """Request a leadership transfer on ``node_id``."""
         member = self.members[node_id]
         member.call(member.replica.transfer.start, target, self._operator(node_id, f"transfer {target}"))
         member.schedule_tick()
@@ -432,9 +436,7 @@ class Stage:
         return done
 
     def read(self, node_id: str, words: list[str]) -> None:
-        """A client reads. A GET must not answer what an acknowledged SET had replaced before it was asked, nor a key that
-        was seen gone.
-        """
+        """Submit a read, and record a violation if it returns an overwritten value or a key that was seen missing."""
         was_gone = words[1] in self._gone
         replaced = self._acknowledged.get(words[1], [])[:]
         current = replaced.pop() if replaced else None
@@ -455,25 +457,25 @@ class Stage:
         self.settle()
 
     def peek(self, node_id: str, words: list[str]) -> str:
-        """The reply of a read on the node's own state, whoever leads."""
+        """Run a read directly on the node's local state, without a barrier."""
         member = self.members[node_id]
         return shown(member.look([word.encode() for word in words], member.machine.stamp_ms))
 
 
-# -- words for things
+# -- formatting
 def counted(lines: Iterable[str]) -> list[str]:
-    """Each line once, with how often it was there."""
+    """Deduplicate lines, appending a count to repeated ones."""
     return [line if count == 1 else f"{line} ({count} times)" for line, count in Counter(lines).items()]
 
 
 def kind_of(message: Message) -> str:
-    """``AppendEntries`` is ``append-entries``."""
+    """Return the message's kind as scripts spell it, such as ``append-entries``."""
     name = type(message).__name__
     return "".join(f"-{one.lower()}" if one.isupper() else one for one in name).lstrip("-")
 
 
 def describe(message: Message) -> str:
-    """Kind and fields, positions in the log as index/term."""
+    """Format a message's kind and fields, with log positions as index/term."""
     kind = kind_of(message)
     if isinstance(message, AppendEntries):
         entries = " ".join(f"{index}/{term}" for _, index, term in message.entries)
@@ -499,7 +501,7 @@ def describe(message: Message) -> str:
 
 
 def entry_text(payload: bytes) -> str:
-    """The commands of a log entry."""
+    """Format the commands of a log entry."""
     if payload[0] == CONFIGURATION:
         return f"members {Configuration.decode(payload, 0).listed()}"
     if payload[0]:
@@ -512,7 +514,7 @@ def entry_text(payload: bytes) -> str:
 
 
 def shown(value: Any) -> str:
-    """A reply, as a client would print it."""
+    """Format a reply as a client would print it."""
     if value is None:
         return "nil"
     if isinstance(value, bytes):
@@ -521,5 +523,5 @@ def shown(value: Any) -> str:
 
 
 def outcome(error: RaftKVError) -> str:
-    """What a client knows after an error."""
+    """Format an error's code and whether its outcome is definite."""
     return f"{error.code}, {'not done' if error.definite else 'in doubt'}"

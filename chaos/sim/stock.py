@@ -1,14 +1,13 @@
-"""pysyncobj as it is installed, without our guards, in the same simulation: the evidence that they are needed.
+"""Runs unmodified pysyncobj in the same simulation, as evidence that the guards are needed.
 
-The engine runs with its own journal, full dump, queue, request forwarding and election timer, at its default settings.
-From outside come what it has interfaces or globals for: a transport, the clock, the generator, our state machine as a
-consumer. A killed process finds its files as it wrote them. A power cut leaves them as they were up to
-:data:`WRITE_BACK_S` ago, which is kind: the engine never syncs, and Linux may take 30 s to write a page back.
+The engine uses its own journal, full dump, queue, request forwarding and election timer, with default settings. The
+simulation supplies only what the engine has interfaces or globals for: the transport, the clock, the random generator,
+and our state machine as a consumer. A killed process finds its files as it wrote them. A power cut reverts them by up
+to :data:`WRITE_BACK_S`, which is generous: the engine never syncs, and Linux may take 30 s to write a page back.
 
-Checked are what clients may demand (:mod:`chaos.sim.clients`), one leader a term, one entry an index, progress, and
-equal states at the end. Left out are faults of a disk below the files, and what is worse than TCP: messages lost,
-repeated or overtaken on a connection, of which the engine promises nothing. Reads go through the log: the engine has no
-others that could be linearizable.
+The run checks the client guarantees (:mod:`chaos.sim.clients`), one leader per term, one entry per index, progress, and
+equal final states. It omits low-level disk faults and anything worse than TCP (lost, duplicated or reordered messages),
+which the engine does not claim to tolerate. Reads go through the log, the engine's only linearizable option.
 """
 
 from __future__ import annotations
@@ -42,9 +41,9 @@ from raftkv.server.clients import LINEARIZABLE, Consistency
 
 WRITE_BACK_S: Final = 1.0
 CLOCK_STEP_S: Final = 0.0001
-"""Each look at the clock takes so long: the engine has loops that end only when time has passed."""
+"""Each clock read advances time by this much, because the engine has loops that end only when time has passed."""
 LEFT_OUT: Final = frozenset({"power_at_operation", "disk_full", "rot", "slow_disk", *CHANGES})
-"""Disks are the operating system's here, and nothing but our guards is told of changes of the group."""
+"""Unsupported faults: these nodes use real files, and membership changes are implemented only in our guards."""
 
 _ERRORS: Final[dict[int, Callable[[], RaftKVError]]] = {
     FAIL_REASON.QUEUE_FULL: lambda: BusyError("the engine's queue is full"),
@@ -53,11 +52,11 @@ _ERRORS: Final[dict[int, Callable[[], RaftKVError]]] = {
     FAIL_REASON.NOT_LEADER: lambda: NoLeaderError("forwarded to a node that does not lead"),
     FAIL_REASON.REQUEST_DENIED: lambda: NoLeaderError("denied"),
 }
-"""Reasons that promise that the command was not applied; all others leave it open."""
+"""Failure reasons that mean the command was definitely not applied. Any other reason is an unknown outcome."""
 
 
 class State(SyncObjConsumer):  # type: ignore[misc]  # the engine's classes are untyped
-    """Our state machine, as what the engine replicates."""
+    """Wraps our state machine as a pysyncobj consumer."""
 
     def __init__(self, member: StockMember) -> None:
         super().__init__()
@@ -80,7 +79,7 @@ class State(SyncObjConsumer):  # type: ignore[misc]  # the engine's classes are 
 
 
 class Wire(Transport):  # type: ignore[misc]  # as above
-    """The engine's messages, over the simulated links."""
+    """Carries the engine's messages over the simulated links."""
 
     def __init__(self, member: StockMember) -> None:
         super().__init__(None, None, None)
@@ -90,11 +89,11 @@ class Wire(Transport):  # type: ignore[misc]  # as above
         return self._member.world.network.send(self._member.id, node.id, cast("Message", message))
 
     def arrived(self, peer: str, message: dict[str, Any]) -> None:
-        """``peer`` sent it."""
+        """Deliver a message from ``peer`` to the engine."""
         self._onMessageReceived(self._member.nodes[peer], message)
 
     def reaches(self, peer: str, *, up: bool) -> None:
-        """The connection to ``peer`` came or went."""
+        """Notify the engine that the connection to ``peer`` opened or closed."""
         (self._onNodeConnected if up else self._onNodeDisconnected)(self._member.nodes[peer])
 
     def destroy(self) -> None:
@@ -103,7 +102,7 @@ class Wire(Transport):  # type: ignore[misc]  # as above
 
 @dataclass(slots=True)
 class View:
-    """A bare engine, seen as what the simulation looks at of a replica: its core, engine, log, snapshots, in one."""
+    """Adapts a bare engine to the attributes that the simulation reads from a replica, its core, log and snapshots."""
 
     member: StockMember
     engine_: SyncObj
@@ -111,12 +110,12 @@ class View:
     wants_tick: bool = True
     checking: bool = False
     peers: tuple[str, ...] = ()
-    """Who is being sent a snapshot: it does not say."""
+    """The peers receiving a snapshot. Always empty, because the engine does not expose them."""
     is_receiving: bool = False
     installed_total: int = 0
     elections: int = 0
     target: str = ""
-    """Of a transfer: the engine keeps none."""
+    """The leadership transfer target. Always empty, because the engine does not track one."""
 
     @property
     def core(self) -> View:
@@ -157,7 +156,7 @@ class View:
         return ("follower", "candidate", "leader")[int(self.engine_.getStatus()["state"])]
 
     def receive(self, peer: str, message: Message) -> None:
-        """A message of ``peer``. The engine's own thread logs an exception and goes on, and so does this."""
+        """Deliver a message from ``peer``. Like the engine's own thread, log any exception and continue."""
         self._going_on(self.member.wire.arrived, peer, message)
 
     def tick(self) -> None:
@@ -166,12 +165,12 @@ class View:
     def _going_on(self, work: Callable[..., Any], *args: object) -> None:
         try:
             work(*args)
-        except Exception as error:  # noqa: BLE001 -- whatever it is, pysyncobj goes on
+        except Exception as error:  # noqa: BLE001 -- pysyncobj continues after any exception
             self.member.world.note("exception", self.member.id, f"{type(error).__name__}: {error}")
 
 
 class StockMember(Member):
-    """A node that runs nothing but the engine."""
+    """A node that runs only the unmodified engine."""
 
     registers = False
     view: View
@@ -235,12 +234,12 @@ class StockMember(Member):
         self._order(group, lambda result, error: done(None if error is not None else result[0], error))
 
     def read(self, command: list[bytes], done: Done, _consistency: Consistency = LINEARIZABLE) -> None:
-        """Through the log, which is good enough for any consistency."""
+        """Read through the log, which satisfies every consistency mode."""
         group = encode_group(Group(PLAIN, 0, 1, resp(*command)))
         self._order(group, lambda result, error: done(None if error is not None else result[0][0], error))
 
     def _order(self, group: bytes, done: Done) -> None:
-        """What the engine does not answer in time is unknown, as for one who calls it with a timeout."""
+        """Replicate a group. If the engine does not reply within the request timeout, the outcome is unknown."""
         answer = self._remember(done)
 
         def answered(result: object, reason: int) -> None:
@@ -258,17 +257,17 @@ class StockMember(Member):
     knows_time = False
 
     def keep_time(self) -> None:
-        """No server stands around it."""
+        """Do nothing, because a stock node has no server layer."""
 
     def hand_over(self, target: str) -> None:
         self.later(0.0, self.view.engine_.transferLeadership, self.nodes[target])
 
 
 class StockChecks(Checks):
-    """Of all the properties those that can be seen without looking into messages."""
+    """Checks the invariants that can be observed without inspecting messages."""
 
     def applies(self, member: StockMember, index: int, entry: bytes) -> None:
-        """An entry is about to be applied."""
+        """Check an entry that is about to be applied."""
         value = (0, zlib.crc32(entry))
         if self._committed.setdefault(index, value) != value:
             raise Violation("state machine safety", f"{member.id} applies another entry {index} than was applied")
@@ -287,7 +286,7 @@ class StockChecks(Checks):
 
 
 class StockWorld(World):
-    """A world of such nodes, with the weather that the engine was made for."""
+    """A simulation of stock nodes, limited to the faults that the engine is designed to tolerate."""
 
     late = True  # the engine keeps commands in a queue until there is a leader
     stock_checks: StockChecks
@@ -310,7 +309,7 @@ class StockWorld(World):
 
 
 class StockTrace(Trace):
-    """Messages are dictionaries."""
+    """A trace of the engine's messages, which are dictionaries."""
 
     def message(self, now_s: float, source: str, target: str, message: Message) -> None:
         fields = cast("dict[str, Any]", message)
@@ -319,7 +318,7 @@ class StockTrace(Trace):
 
 
 def _short(value: object) -> str:
-    """Without payloads: the dump's begins with the date."""
+    """Format a field without its payload, because a dump's payload contains a timestamp."""
     if isinstance(value, list | tuple | bytes):
         return f"[{len(value)}]"
     return str(value)
@@ -328,6 +327,6 @@ def _short(value: object) -> str:
 def simulate_stock(
     seed: int, profile: Profile, nodes: int, only_faults: frozenset[int] | None = None, *, lines: int = 0
 ) -> Result:
-    """One run, as :func:`chaos.sim.world.simulate`."""
+    """Run one simulation of the stock engine, like :func:`chaos.sim.world.simulate`."""
     with TemporaryDirectory() as directory:
         return judged(lambda: StockWorld(seed, profile, nodes, only_faults, Path(directory)), lines)

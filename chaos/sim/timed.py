@@ -1,4 +1,4 @@
-"""The log and the snapshots of a simulated node: the real ones, whose work takes virtual time."""
+"""The production log and snapshot store of a simulated node, with I/O that takes virtual time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from persistence.wal import Log
 
 
 class TimedLog(Log):
-    """The real log; its group-commit thread is replaced by events, its syncs take virtual time."""
+    """The production log, with events instead of the group-commit thread, and syncs that take virtual time."""
 
     member: Node
     _round_running = False
@@ -26,7 +26,7 @@ class TimedLog(Log):
         self.member.later(0.00002, self._begin)
 
     request_fsync = request_sync
-    """Each round syncs here."""
+    """In the simulation, every round fsyncs."""
 
     def sync(self) -> None:
         self.member.charge(self.member.fsync_s())
@@ -38,7 +38,7 @@ class TimedLog(Log):
             if self.begin_sync():
                 self.member.later(self.member.fsync_s(), self._finish)
                 return
-        self._ended()  # an empty round reports as well: a sync in between may have made all durable
+        self._ended()  # an empty round also reports, because a direct sync may have made everything durable
 
     def _finish(self) -> None:
         with suppress(LogFailedError):
@@ -48,12 +48,12 @@ class TimedLog(Log):
     def _ended(self) -> None:
         self._round_running = False
         self.member.replica.on_durable()
-        if self._round_wanted and self.buffered_count:  # otherwise the report that was wanted is the one just made
+        if self._round_wanted and self.buffered_count:  # otherwise the report above satisfied the request
             self.request_sync()
 
 
 class DelayedWriter:
-    """Stands in for the forked child: the state as of the start, written a little later."""
+    """Replaces the forked child: captures the state at the start, and writes it a little later."""
 
     def __init__(self, member: Node, store: SnapshotStore) -> None:
         self._member = member

@@ -1,4 +1,4 @@
-"""What happened in a run: kept and hashed as values, and written out only when somebody wants to read it."""
+"""The event trace of a run. Events are stored and hashed as values, and formatted only on demand."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from typing import Any, Final
 from raftkv.consensus.messages import AppendEntries, Message, SnapshotAck, SnapshotChunk
 
 EVENTS_MAX: Final = 100_000
-"""The newest events, from which lines can be made."""
+"""How many of the newest events are kept for printing."""
 HASHED_TOGETHER: Final = 256
 MARSHAL_VERSION: Final = 2
-"""The last one whose bytes depend on the values alone: later ones also tell which objects are the same."""
+"""The last marshal version whose output depends only on values. Later versions also encode object identity."""
 
 
 class Trace:
-    """A note is (time, where, kind, text), a delivered message (time, source, target, message)."""
+    """Records notes as (time, where, kind, text), and delivered messages as (time, source, target, message)."""
 
     def __init__(self) -> None:
         self._events: deque[tuple[float, str, str, Any]] = deque(maxlen=EVENTS_MAX)
@@ -29,12 +29,12 @@ class Trace:
         self._values: dict[type[Any], Callable[[Any], Any]] = {}
 
     def note(self, now_s: float, kind: str, where: str, text: str) -> None:
-        """Something that is no message."""
+        """Record an event that is not a message."""
         self._events.append((now_s, where, kind, text))
         self._unhashed.append(marshal.dumps((now_s, where, kind, text), MARSHAL_VERSION))
 
     def message(self, now_s: float, source: str, target: str, message: Message) -> None:
-        """A message that is being delivered."""
+        """Record the delivery of a message."""
         self._events.append((now_s, source, target, message))
         kind = type(message)
         values = self._values.get(kind)
@@ -47,35 +47,35 @@ class Trace:
             self._unhashed.clear()
 
     def digest(self) -> str:
-        """32 hex digits that stand for everything so far: the same for the same run, in any process."""
+        """Return a 32-digit hex hash of all events so far. The same run has the same hash in any process."""
         self._hash.update(b"".join(self._unhashed))
         self._unhashed.clear()
         return self._hash.hexdigest()
 
     def lines(self, count: int) -> list[str]:
-        """The newest events, readable."""
+        """Format the newest ``count`` events."""
         return [line(*event) for event in islice(self._events, max(0, len(self._events) - count), None)]
 
     def forget(self) -> None:
-        """Let go of the events."""
+        """Free the stored events."""
         self._events.clear()
 
 
 def _values_of(kind: type[Any]) -> Callable[[Any], Any]:
-    """All fields, but not those that depend on the compressor's version."""
+    """Return a getter for the message's fields, except those that depend on the compressor version."""
     unstable = {SnapshotChunk: ("data", "total_bytes", "seal"), SnapshotAck: ("seal",)}.get(kind, ())
     return attrgetter(*(name for name in kind.__slots__ if name not in unstable))
 
 
 def line(now_s: float, where: str, kind: str, what: str | Message) -> str:
-    """One event, without payloads."""
+    """Format one event, without payloads."""
     if isinstance(what, str):
         return f"{now_s:10.6f} {where:>9} {kind}: {what}"
     return f"{now_s:10.6f} {where} > {kind}  {describe(what)}"
 
 
 def describe(message: Message) -> str:
-    """One line, without payloads and without what depends on the compressor's version."""
+    """Format a message in one line, without payloads or fields that depend on the compressor version."""
     if type(message) is AppendEntries:
         m = message
         return f"append t{m.term} #{m.sequence} after {m.prev_index}/t{m.prev_term} +{len(m.entries)} commit {m.commit}"

@@ -1,9 +1,10 @@
-"""Mixed versions: members start with ``max_cluster_version`` 1 and are restarted with higher ones, one at a time.
+"""The upgrade workload: members start with ``max_cluster_version`` 1 and restart with higher limits, one at a time.
 
-Writes go through the production proposer, which chooses each entry's version and refuses what needs more. Checked:
+Writes go through the production proposer, which picks each entry's version and refuses commands that need a higher one.
+The workload checks that:
 
-* no member applies an entry above its own limit, and versions in the log never go down;
-* a command is never refused for its version once an entry of that version was applied anywhere, whoever leads;
+* no member applies an entry above its own limit, and versions in the log never decrease;
+* no leader refuses a command for its version once an entry of that version has been applied anywhere;
 * the cluster reaches the latest version once every member allows it.
 """
 
@@ -31,7 +32,7 @@ from raftkv.server.writes import ClusterVersion, Proposer, tick_group
 from raftkv.versions import LATEST, V1, V2, V3
 
 COMMANDS: Final = {V2: (b"SETBIT", b"bits", b"7", b"1"), V3: (b"JSON.SET", b"document", b"$", b"1")}
-"""One for each version that has commands of its own."""
+"""One command for each cluster version that introduced commands."""
 UPGRADE_GAP_S: Final = 0.7
 BYTES_MAX: Final = 1 << 30
 
@@ -100,7 +101,7 @@ class MixedMember(Member):
 
 
 class _Node:
-    """What :class:`ClusterVersion` and :class:`Proposer` need of a server."""
+    """The parts of a server that :class:`ClusterVersion` and :class:`Proposer` need."""
 
     def __init__(self, member: MixedMember, info: dict[str, PeerInfo]) -> None:
         self._member = member
@@ -131,7 +132,7 @@ def _not_leading(tickets: list[Ticket]) -> None:
 
 
 class Upgrader(Asking):
-    """The operator. It keeps the run from ending until the cluster is at the latest version."""
+    """Upgrades the members one by one, and keeps the run going until the cluster is at the latest version."""
 
     def next(self) -> None:
         world = self.world
@@ -181,7 +182,7 @@ class EarlyAdopter(Asking):
     ) -> None:
         if isinstance(error, CommandError):
             self.world.guards["refused_for_version"] += 1
-            # A deposed leader that does not know it yet may refuse: nothing is done then, either.
+            # A leader that does not yet know that it was deposed may refuse, which is harmless.
             if version <= reached and term == max(self.world.checks.leaders):
                 raise Violation("version forgotten", f"{leader.id} at version {reached}: {error.message}")
         elif error is None and version > min(cast("MixedMember", one).limit for one in leader.others.values()):
@@ -189,5 +190,5 @@ class EarlyAdopter(Asking):
 
 
 def upgrade_clients(world: Scene) -> list[Asking]:
-    """None unless the profile has mixed versions."""
+    """Return the upgrade clients, or an empty list unless the profile has mixed versions."""
     return [Upgrader(world, "upgrader"), EarlyAdopter(world, "early adopter")] if world.profile.mixed else []

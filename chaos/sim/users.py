@@ -1,9 +1,8 @@
-"""Administrators that change one ACL user concurrently, from any node.
+"""The ACL workload: administrators concurrently change one user through any node.
 
-Each administrator owns one key pattern of that user, ``~<name>:<number>``, and keeps replacing it by the next number. Like
-a server, it reads the users after a read barrier and proposes the changed user with the revision that it saw. A node must
-never show a pattern whose replacement was acknowledged, and a script that runs with the user's rights must be refused the
-revoked key.
+Each administrator owns one key pattern of that user, ``~<name>:<number>``, and keeps replacing it with the next number.
+Like a server, it reads the users after a read barrier and proposes the change with the revision that it read. No node
+may show a pattern whose replacement was acknowledged, and a script run as the user must be denied the revoked key.
 """
 
 from __future__ import annotations
@@ -30,20 +29,20 @@ SCRIPT: Final = b"return {redis.pcall('INCR', ARGV[1]), redis.pcall('INCR', ARGV
 
 
 def _grants(roster: Roster) -> dict[bytes, int]:
-    """The number in each administrator's pattern."""
+    """Return the number in each administrator's pattern."""
     patterns = [pattern.partition(b":") for pattern, _ in roster.users.get(USER, User()).selectors[0].keys]
     return {name: int(number) for name, _, number in patterns}
 
 
 class Administrators:
-    """What is known of the patterns, by administrator."""
+    """The administrator clients and the known bounds on each one's pattern number."""
 
     def __init__(self, world: Scene) -> None:
         self.known = {b"a%d" % number: Key() for number in range(world.profile.administrators)}
         self.clients: list[Asking] = [Administrator(world, name.decode(), self) for name in self.known]
 
     def floors(self) -> dict[bytes, int]:
-        """What a read that begins now must see."""
+        """Return the minimum pattern numbers that a read starting now must see."""
         return {name: known.floor for name, known in self.known.items()}
 
     def check(self, member: Member, floors: dict[bytes, int]) -> None:
@@ -55,14 +54,16 @@ class Administrators:
                 raise Violation("lost ACL change", text)
 
     def check_final_state(self, member: Member, leader: Member) -> None:
-        """At the end, a node has every acknowledged change and the leader's users."""
+        """Check at the end of the run that ``member`` has every acknowledged change and the same users as the
+        leader.
+        """
         self.check(member, self.floors())
         if member.machine.users.roster != leader.machine.users.roster:
             raise Violation("lost ACL change", f"{member.id} and {leader.id} have different users")
 
 
 class Administrator(Asking):
-    """Reads the user at any node, and then changes it or runs a script with its rights."""
+    """Reads the user on a random node, and then changes the user or runs a script with its permissions."""
 
     def __init__(self, world: Scene, name: str, administrators: Administrators) -> None:
         super().__init__(world, name)

@@ -1,4 +1,4 @@
-"""What a script may say (:mod:`chaos.sim.script`): one function a verb, in a table."""
+"""The verbs of golden scripts (:mod:`chaos.sim.script`), one function each."""
 
 from __future__ import annotations
 
@@ -17,24 +17,26 @@ from raftkv.consensus.core import Timing
 from raftkv.replicator import Add, MembershipChange, Promote, Remove
 
 QUIET_S: Final = 0.025
-"""``settle`` ends when so much time has passed without a message: every node has ticked meanwhile."""
+"""``settle`` ends after this long without a message, by which time every node has ticked."""
 SETTLE_ROUNDS_MAX: Final = 400
 STEP_S: Final = 0.01
 RUN_STEP_S: Final = 0.1
 LIMITS: Final = {"batch": (replication, "APPEND_ENTRIES_MAX"), "chunk": (snapshot_sender, "CHUNK_BYTES")}
 ELECTIONS: Final = frozenset({"pre-vote", "pre-vote-granted", "request-vote", "vote", "term-notice"})
 ELECTION_ATTEMPTS: Final = 4
-"""Voters may hear a leader yet, and a candidate in an old term learns of the newer one first."""
+"""``elect`` retries, because voters may still have leader contact or the candidate's term may be stale."""
 CAMPAIGN: Final = frozenset({"pre-vote", "request-vote"})
 
 
 class ScriptError(Exception):
-    """The script asks for something that is not there: the file is wrong, not the code under test."""
+    """An error in the script itself, such as selecting a message that does not exist, rather than in the code under
+    test.
+    """
 
 
 @dataclass(slots=True)
 class Arguments:
-    """What follows a verb."""
+    """The positional arguments and ``name=value`` options of a verb."""
 
     words: list[str] = field(default_factory=list)
     options: dict[str, str] = field(default_factory=dict)
@@ -45,24 +47,24 @@ VERBS: Final[dict[str, Verb]] = {}
 
 
 def verb(function: Verb) -> Verb:
-    """Enter it into the table, by its name. What it returns is printed in place of what the stage reports."""
+    """Register a verb under its function's name. Lines that the verb returns replace the cluster's default report."""
     VERBS[function.__name__.rstrip("_")] = function
     return function
 
 
 class Script:
-    """One script being played."""
+    """The state of a running script."""
 
     def __init__(self, stack: ExitStack) -> None:
         self.stack = stack
         self.lost: dict[str, list[Lost]] = {}
-        """What may be mounted again, by node."""
+        """The lost directories that ``remount`` can restore, by node."""
         self._stage: Stage | None = None
 
     # -- what verbs use
     @property
     def stage(self) -> Stage:
-        """The group. Raises ScriptError before ``cluster``."""
+        """The scripted cluster. Raises ScriptError before ``cluster``."""
         if self._stage is None:
             raise ScriptError("a script begins with a cluster")
         return self._stage
@@ -72,7 +74,7 @@ class Script:
         self._stage = stage
 
     def node(self, arguments: Arguments) -> Actor:
-        """The next word: a node that runs."""
+        """Consume the next argument and return the running node that it names."""
         name = arguments.words.pop(0) if arguments.words else ""
         member = self.stage.members.get(name)
         if member is None or not member.up:
@@ -80,7 +82,7 @@ class Script:
         return member
 
     def nodes(self, names: list[str]) -> list[Actor]:
-        """The nodes of these names; all that run for none."""
+        """Return the running nodes among ``names``, or all running nodes if ``names`` is empty."""
         unknown = [name for name in names if name not in self.stage.members]
         if unknown:
             raise ScriptError(f"{', '.join(unknown)}: the nodes are {', '.join(self.stage.members)}")
@@ -88,7 +90,7 @@ class Script:
         return [self.stage.members[name] for name in chosen if self.stage.members[name].up]
 
     def choose(self, arguments: Arguments) -> list[Flight]:
-        """The messages that are meant (see the module)."""
+        """Return the messages that the arguments select (see :mod:`chaos.sim.script`)."""
         held = "held" in arguments.words
         found = [one for one in self.stage.network.flights if one.held == held]
         for word in arguments.words:
@@ -107,7 +109,7 @@ class Script:
         return found
 
     def elapse(self, members: list[Actor], seconds: float) -> None:
-        """Time passes at these nodes, in steps, so that none is far ahead."""
+        """Advance these nodes' clocks in small steps, so that none gets far ahead."""
         while seconds > 0:
             for member in members:
                 if member.up:
@@ -116,21 +118,21 @@ class Script:
             seconds = round(seconds - STEP_S, 6)
 
     def campaign(self, member: Actor) -> None:
-        """The node's clock runs until it asks for votes."""
+        """Advance the node's clock until it requests votes."""
         sent = self.stage.sent
         before = len(sent)
         end = member.clock.now + 3 * self.stage.timing.election_max_s
         while not any(one.kind in CAMPAIGN and one.source == member.id for one in sent[before:]):
-            if not member.up or member.clock.now > end:  # the clock of a node that is down stands still
+            if not member.up or member.clock.now > end:  # a crashed node's clock does not advance
                 raise ScriptError(f"{member.id} does not campaign: {member.state()}")
             self.elapse([member], STEP_S)
 
     def change(self, arguments: Arguments, make: Callable[[str], MembershipChange]) -> None:
-        """The first node is asked for a change that concerns the second."""
+        """Ask the first named node for a membership change of the second."""
         self.stage.change(self.node(arguments).id, make(arguments.words[0]))
 
     def poll(self, member: Actor, voters: list[str]) -> None:
-        """What is said of elections between the candidate and these voters arrives."""
+        """Deliver the election messages between the candidate and these voters."""
         while True:
             pairs = {pair for voter in voters for pair in ((member.id, voter), (voter, member.id))}
             flights = self.stage.network.flights
@@ -141,7 +143,7 @@ class Script:
             self.stage.deliver(said[0])
 
     def flush(self, members: list[Actor]) -> None:
-        """Messages between these nodes arrive until a while passes without one."""
+        """Deliver messages between these nodes until the network is quiet."""
         names = {one.id for one in members}
 
         def under_way() -> list[Flight]:
@@ -154,7 +156,7 @@ class Script:
                 if not under_way():
                     return
             for one in under_way():
-                if one in self.stage.network.flights:  # not lost meanwhile, with a node that stopped
+                if one in self.stage.network.flights:  # it may have been dropped when a node crashed
                     self.stage.deliver(one)
         raise ScriptError("messages go on and on")
 
@@ -163,19 +165,19 @@ def _named(node: str, names: list[str]) -> bool:
     return node in names or "*" in names
 
 
-# ------------------------------------------------------------ the group
+# ------------------------------------------------------------ the cluster
 @verb
 def off(script: Script, arguments: Arguments) -> list[str]:
-    """``off GUARD...``: before the cluster: switch guards off (:mod:`chaos.sim.guards`) for this script."""
+    """``off GUARD...``: disable guards (:mod:`chaos.sim.guards`) for this script. Must precede ``cluster``."""
     script.stack.enter_context(switched_off(arguments.words))
     return [f"without {name}: {GUARDS[name].stops}" for name in arguments.words]
 
 
 @verb
 def cluster(script: Script, arguments: Arguments) -> None:
-    """``cluster nodes=3 [lease] [disks] [batch=1] [chunk=99]``: n1, n2, n3... start on empty disks. Leaders use leases;
-    nodes say to each other which disk they have, and a leader writes that down; an append carries at most ``batch``
-    entries, a message ``chunk`` bytes of a snapshot.
+    """``cluster nodes=3 [lease] [disks] [batch=1] [chunk=99]``: start n1, n2, n3... on empty disks. ``lease`` enables
+    read leases and ``disks`` registers disk ids. ``batch`` limits the entries per append, and ``chunk`` the bytes per
+    snapshot chunk.
     """
     for name, (owner, attribute) in LIMITS.items():
         if name in arguments.options:
@@ -187,8 +189,8 @@ def cluster(script: Script, arguments: Arguments) -> None:
 
 @verb
 def partition(script: Script, arguments: Arguments) -> None:
-    """``partition n1 n2 | n3``: nothing passes between the sides, but within; what is in flight between them is lost.
-    Who is named on two sides talks to both.
+    """``partition n1 n2 | n3``: block traffic between the sides, losing the messages in flight between them. A node
+    named on two sides is connected to both.
     """
     sides = [side.split() for side in " ".join(arguments.words).split("|")]
     script.nodes([name for side in sides for name in side])
@@ -198,21 +200,21 @@ def partition(script: Script, arguments: Arguments) -> None:
 
 @verb
 def heal(script: Script, _arguments: Arguments) -> None:
-    """``heal``: no partition any more."""
+    """``heal``: remove the partition."""
     script.stage.network.partition([])
     script.stage.settle()
 
 
 @verb
 def crash(script: Script, arguments: Arguments) -> None:
-    """``crash n1 [power]``: the process ends; with ``power`` its disk loses all that was not synced."""
+    """``crash n1 [power]``: kill the process. With ``power``, its disk also loses all unsynced data."""
     script.node(arguments).crash(power="power" in arguments.words)
     script.stage.settle()
 
 
 @verb
 def restart(script: Script, arguments: Arguments) -> None:
-    """``restart n1``: a crashed node recovers from its disk, and connects."""
+    """``restart n1``: recover a crashed node from its disk, and reconnect it."""
     member = script.stage.members[arguments.words[0]]
     if member.up:
         raise ScriptError(f"{member.id} runs; crash it first")
@@ -222,7 +224,7 @@ def restart(script: Script, arguments: Arguments) -> None:
 
 @verb
 def damage(script: Script, arguments: Arguments) -> list[str]:
-    """``damage n1 OFFSET``: a bit of the part of a snapshot turns over that a crashed node has received."""
+    """``damage n1 OFFSET``: flip a bit in a crashed node's partially received snapshot."""
     name, offset = arguments.words
     member = script.stage.members[name]
     parts = [one for one in member.disk.listdir("data/snapshots") if one.endswith(".part")]
@@ -234,8 +236,8 @@ def damage(script: Script, arguments: Arguments) -> list[str]:
 
 @verb
 def wipe(script: Script, arguments: Arguments) -> None:
-    """``wipe n1 [joins]``: a crashed node gets an empty disk in the place of its own. It restarts as if nothing had
-    happened, or with ``joins`` as one that waits to be added.
+    """``wipe n1 [joins]``: replace a crashed node's disk with an empty one. The node restarts as a bootstrap member, or
+    with ``joins`` waits to be added.
     """
     member = script.stage.members[arguments.words[0]]
     if member.up:
@@ -247,7 +249,7 @@ def wipe(script: Script, arguments: Arguments) -> None:
 
 @verb
 def rot(script: Script, arguments: Arguments) -> None:
-    """``rot n1``: the first record in the log of a crashed node does not verify any more; its next start finds out."""
+    """``rot n1``: corrupt the first log record of a crashed node. Its next start detects the corruption."""
     member = script.stage.members[arguments.words[0]]
     if member.up:
         raise ScriptError(f"{member.id} runs; crash it first")
@@ -257,7 +259,7 @@ def rot(script: Script, arguments: Arguments) -> None:
 
 @verb
 def lose(script: Script, arguments: Arguments) -> None:
-    """``lose n1``: log and snapshots of a crashed node are gone, its identity stays."""
+    """``lose n1``: remove a crashed node's log and snapshots, but keep its identity."""
     member = script.stage.members[arguments.words[0]]
     if member.up:
         raise ScriptError(f"{member.id} runs; crash it first")
@@ -266,7 +268,7 @@ def lose(script: Script, arguments: Arguments) -> None:
 
 @verb
 def remount(script: Script, arguments: Arguments) -> None:
-    """``remount n1``: what a crashed node lost is there again, in the place of what is there by now."""
+    """``remount n1``: restore the directories that a crashed node lost, replacing its current ones."""
     member = script.stage.members[arguments.words[0]]
     if member.up or member.id not in script.lost:
         raise ScriptError(f"{member.id} runs, or has lost nothing")
@@ -276,13 +278,13 @@ def remount(script: Script, arguments: Arguments) -> None:
 
 @verb
 def stall(script: Script, arguments: Arguments) -> None:
-    """``stall n1``: from now on no sync of n1's log completes by itself (term and vote are synced all the same)."""
+    """``stall n1``: stop n1's log syncs from completing on their own. Term and vote are still synced."""
     script.node(arguments).stalled = True
 
 
 @verb
 def sync(script: Script, arguments: Arguments) -> None:
-    """``sync n1``: the sync that is under way at n1 completes; what came after it began waits for the next."""
+    """``sync n1``: complete n1's sync in progress. Writes made after it began wait for the next sync."""
     member = script.node(arguments)
     if not member.sync():
         raise ScriptError(f"no sync is under way at {member.id}")
@@ -291,7 +293,7 @@ def sync(script: Script, arguments: Arguments) -> None:
 
 @verb
 def unstall(script: Script, arguments: Arguments) -> None:
-    """``unstall n1``: n1's disk works again: the sync that is under way completes, and all that follow."""
+    """``unstall n1``: complete n1's sync in progress, and let later syncs complete on their own."""
     member = script.node(arguments)
     member.stalled = False
     while member.sync():
@@ -301,16 +303,16 @@ def unstall(script: Script, arguments: Arguments) -> None:
 # ------------------------------------------------------------ time
 @verb
 def advance(script: Script, arguments: Arguments) -> None:
-    """``advance [n1...] MS``: so many milliseconds pass, at these nodes or at all. Nothing is delivered."""
+    """``advance [n1...] MS``: advance the clocks of these nodes, or of all nodes, without delivering messages."""
     milliseconds = int(arguments.words.pop())
     script.elapse(script.nodes(arguments.words), milliseconds / 1000)
 
 
 @verb
 def run(script: Script, arguments: Arguments) -> list[str]:
-    """``run MS``: about so many milliseconds pass, and messages that are not held arrive soon.
+    """``run MS``: run for about this many milliseconds, promptly delivering all messages that are not held.
 
-    Tells only states and answers.
+    Prints only states and replies.
     """
     members = script.nodes([])
     end = members[0].clock.now + int(arguments.words.pop()) / 1000
@@ -322,15 +324,15 @@ def run(script: Script, arguments: Arguments) -> list[str]:
 
 @verb
 def campaign(script: Script, arguments: Arguments) -> None:
-    """``campaign n1``: n1's clock runs until its election timeout makes it ask for votes."""
+    """``campaign n1``: advance n1's clock until its election timeout makes it request votes."""
     script.campaign(script.node(arguments))
 
 
 @verb
 def settle(script: Script, arguments: Arguments) -> list[str]:
-    """``settle [n1...]``: all but held messages between these nodes, or all, arrive, and what follows from them.
+    """``settle [n1...]``: deliver all unheld messages between these nodes, or all nodes, until none are left.
 
-    It takes a little time at these nodes. Tells only states and answers.
+    The nodes' clocks advance slightly. Prints only states and replies.
     """
     script.flush(script.nodes(arguments.words))
     return script.stage.report(messages=False)
@@ -338,7 +340,7 @@ def settle(script: Script, arguments: Arguments) -> list[str]:
 
 @verb
 def elect(script: Script, arguments: Arguments) -> list[str]:
-    """``elect n1 [n2...]``: the leader's silence makes n1 campaign; the others (or all) vote. Only votes arrive."""
+    """``elect n1 [n2...]``: make n1 campaign and the named nodes (or all) vote. Delivers only election messages."""
     member = script.node(arguments)
     voters = [one for one in script.nodes(arguments.words) if one is not member]
     for _ in range(ELECTION_ATTEMPTS):
@@ -353,7 +355,7 @@ def elect(script: Script, arguments: Arguments) -> list[str]:
 # ------------------------------------------------------------ messages
 @verb
 def deliver(script: Script, arguments: Arguments) -> list[str]:
-    """``deliver MESSAGES``: they arrive, in the order in which they were sent."""
+    """``deliver MESSAGES``: deliver the messages in the order in which they were sent."""
     lines = script.stage.report()
     for one in script.choose(arguments):
         lines.append(f"{one.source} => {str(one).split(' -> ')[1]}")
@@ -364,7 +366,7 @@ def deliver(script: Script, arguments: Arguments) -> list[str]:
 
 @verb
 def drop(script: Script, arguments: Arguments) -> list[str]:
-    """``drop MESSAGES``: they are lost."""
+    """``drop MESSAGES``: discard the messages."""
     found = script.choose(arguments)
     script.stage.network.flights = [one for one in script.stage.network.flights if one not in found]
     return counted(f"lost: {one}" for one in found)
@@ -372,7 +374,7 @@ def drop(script: Script, arguments: Arguments) -> list[str]:
 
 @verb
 def hold(script: Script, arguments: Arguments) -> list[str]:
-    """``hold MESSAGES``: they are late: from now on they arrive only when asked for with ``held``."""
+    """``hold MESSAGES``: delay the messages until a verb selects them with ``held``."""
     found = script.choose(arguments)
     for one in found:
         one.held = True
@@ -381,7 +383,7 @@ def hold(script: Script, arguments: Arguments) -> list[str]:
 
 @verb
 def duplicate(script: Script, arguments: Arguments) -> list[str]:
-    """``duplicate MESSAGES``: each is under way a second time, and the second is held."""
+    """``duplicate MESSAGES``: add a held copy of each message."""
     found = script.choose(arguments)
     script.stage.network.flights += [Flight(one.source, one.target, one.message, held=True) for one in found]
     return counted(f"held, a second time: {one}" for one in found)
@@ -389,14 +391,14 @@ def duplicate(script: Script, arguments: Arguments) -> list[str]:
 
 @verb
 def flights(script: Script, _arguments: Arguments) -> list[str]:
-    """``flights``: the messages under way."""
+    """``flights``: list the messages in flight."""
     return counted(f"{one} (held)" if one.held else str(one) for one in script.stage.network.flights) or ["none"]
 
 
 # ------------------------------------------------------------ clients
 @verb
 def propose(script: Script, arguments: Arguments) -> None:
-    """``propose n1 SET x 1 [session=NAME seq=2]``: a client asks n1 for a write; the answer is told when it comes."""
+    """``propose n1 SET x 1 [session=NAME seq=2]``: send n1 a write. The reply is printed when it arrives."""
     options = arguments.options
     node = script.node(arguments)
     script.stage.propose(node.id, arguments.words, options.get("session", ""), int(options.get("seq", "0")))
@@ -404,33 +406,33 @@ def propose(script: Script, arguments: Arguments) -> None:
 
 @verb
 def open_(script: Script, arguments: Arguments) -> None:
-    """``open n1 NAME``: a client opens a session at n1."""
+    """``open n1 NAME``: open a client session on n1."""
     script.stage.open_session(script.node(arguments).id, arguments.words[0])
 
 
 @verb
 def read(script: Script, arguments: Arguments) -> None:
-    """``read n1 GET x``: a client asks n1 for a linearizable read; the answer is told when it comes."""
+    """``read n1 GET x``: send n1 a linearizable read. The reply is printed when it arrives."""
     script.stage.read(script.node(arguments).id, arguments.words)
 
 
 @verb
 def peek(script: Script, arguments: Arguments) -> list[str]:
-    """``peek n1 GET x``: what n1's own state says, which promises nothing."""
+    """``peek n1 GET x``: read n1's local state, with no consistency guarantee."""
     return [script.stage.peek(script.node(arguments).id, arguments.words)]
 
 
 # ------------------------------------------------------------ nodes
 @verb
 def transfer(script: Script, arguments: Arguments) -> None:
-    """``transfer n1 n2``: n1 is asked to hand its leadership to n2; it goes on trying as its clock runs."""
+    """``transfer n1 n2``: ask n1 to transfer leadership to n2. It keeps trying as its clock advances."""
     leader, target = script.node(arguments), script.node(arguments)
     script.stage.transfer(leader.id, target.id)
 
 
 @verb
 def snapshot(script: Script, arguments: Arguments) -> None:
-    """``snapshot n1``: n1 writes a snapshot of its state, and drops the log before the one it wrote before."""
+    """``snapshot n1``: make n1 write a snapshot and compact its log up to the previous snapshot."""
     member = script.node(arguments)
     before = member.replica.snapshots.index
     member.call(member.replica.take_snapshot)
@@ -441,14 +443,14 @@ def snapshot(script: Script, arguments: Arguments) -> None:
 
 @verb
 def status(script: Script, arguments: Arguments) -> list[str]:
-    """``status [n1...]``: role, term, vote, log and commit index of each node."""
+    """``status [n1...]``: print each node's role, term, vote, last entry and commit index."""
     names = arguments.words or list(script.stage.members)
     return [f"{name} {script.stage.members[name].state()}" for name in names]
 
 
 @verb
 def log(script: Script, arguments: Arguments) -> list[str]:
-    """``log n1...``: the entries, as index/term."""
+    """``log n1...``: print the log entries, as index/term."""
     lines = []
     for member in script.nodes(arguments.words):
         held = member.log
@@ -460,14 +462,14 @@ def log(script: Script, arguments: Arguments) -> list[str]:
 # ------------------------------------------------------------ members
 @verb
 def join(script: Script, arguments: Arguments) -> None:
-    """``join n4``: a node that knows nobody starts on an empty disk, and waits to be added."""
+    """``join n4``: start a node on an empty disk that waits to be added to the cluster."""
     script.stage.join(arguments.words[0])
 
 
 @verb
 def add(script: Script, arguments: Arguments) -> None:
-    """``add n1 n4 [promote] [replaces=n2]``: n1 is asked to make n4 a learner, and a voter when
-    it has caught up, in n2's place.
+    """``add n1 n4 [promote] [replaces=n2]``: ask n1 to add n4 as a learner. With ``promote``, n4 becomes a voter once
+    it has caught up, replacing n2 if ``replaces`` is given.
     """
     options, promote = arguments.options, "promote" in arguments.words
     members = script.stage.members
@@ -476,11 +478,11 @@ def add(script: Script, arguments: Arguments) -> None:
 
 @verb
 def promote(script: Script, arguments: Arguments) -> None:
-    """``promote n1 n4``: n1 is asked to make the learner n4 a voter."""
+    """``promote n1 n4``: ask n1 to promote the learner n4 to voter."""
     script.change(arguments, Promote)
 
 
 @verb
 def remove(script: Script, arguments: Arguments) -> None:
-    """``remove n1 n3``: n1 is asked to remove n3."""
+    """``remove n1 n3``: ask n1 to remove n3."""
     script.change(arguments, Remove)

@@ -1,7 +1,8 @@
-"""Random schedules on the stage of the scripts: every step is a command of a script, and so is what a violation leaves.
+"""Random walks over script commands, so that any violation found is reproducible as a golden script.
 
-The simulation makes weather; here anything may happen at any time. Messages arrive in any order, twice, late or never;
-one clock runs and another stands; disks sync when they like. What is found is a script, to be cut down by hand.
+Unlike the profile-driven simulation, a walk allows anything at any time: messages arrive in any order, twice, late or
+never, one clock runs while another stands still, and syncs complete at arbitrary times. A failing walk is minimized by
+hand.
 """
 
 from __future__ import annotations
@@ -20,23 +21,23 @@ NODES_MAX: Final = 6
 DOWN_MAX: Final = 1
 IN_FLIGHT_MAX: Final = 120
 ROT_ENTRIES: Final = 3
-"""A log whose first record is damaged has so many durable entries after it, which tell that it was no torn end."""
+"""The durable entries required after a corrupted first record, so that it cannot be mistaken for a torn tail."""
 
 
 @dataclass(slots=True)
 class Walk:
-    """A schedule that was played."""
+    """The commands and outcome of a completed walk."""
 
     commands: list[str]
     violations: list[str]
     applied: int = 0
     """The highest entry that any node applied."""
     repairs: int = 0
-    """How often damage was set aside."""
+    """How many times a node quarantined corrupt data."""
 
 
 class Walker:
-    """Chooses the next command. Whatever cannot be said at the moment is left out."""
+    """Picks random commands. The caller skips those that are not valid at the moment."""
 
     def __init__(self, script: Script, rng: Random) -> None:
         self.script = script
@@ -51,23 +52,23 @@ class Walker:
             self.moves |= {self.rot: 30, self.bridge: 6}
 
     def next(self) -> str:
-        """A command, or nothing."""
+        """Return the next command, or an empty string."""
         if len(self.script.stage.network.flights) > IN_FLIGHT_MAX:
             return "drop"
         return self.rng.choices(list(self.moves), list(self.moves.values()))[0]()
 
     def node(self, fits: Callable[[Actor], bool] = lambda one: one.up) -> str:
-        """A node of which this holds, if there is one."""
+        """Return a random node that satisfies ``fits``, or "none"."""
         found = [one.id for one in self.script.stage.members.values() if fits(one)]
         return self.rng.choice(found) if found else "none"
 
     def leader(self) -> str:
-        """Who believes to lead, or anybody."""
+        """Return a node that considers itself the leader, or else any running node."""
         name = self.node(lambda one: one.up and one.replica.core.is_leader)
         return name if name != "none" else self.node()
 
     def message(self) -> str:
-        """One of those under way: mostly the first of its link."""
+        """Return a selector for a random message in flight, usually the oldest on its link."""
         flights = self.script.stage.network.flights
         if not flights:
             return "none->none"
@@ -108,7 +109,7 @@ class Walker:
         return f"rot {self.node(lambda one: not one.up and one.durable_index() >= one.log.first_index + ROT_ENTRIES)}"
 
     def bridge(self) -> str:
-        """One node between two sides."""
+        """Return a partition in which one node is connected to both sides."""
         names = list(self.script.stage.members)
         self.rng.shuffle(names)
         at = self.rng.randrange(1, len(names) + 1)
@@ -140,9 +141,9 @@ class Walker:
 
 
 def walk(seed: int, steps: int, off: str = "", *, disks: bool = False) -> Walk:
-    """Play ``steps`` random commands, up to the first violation; without the guard ``off``.
+    """Run ``steps`` random commands with the guard ``off`` disabled, stopping at the first violation.
 
-    With ``disks``, nodes are known by their disks, and disks are damaged.
+    With ``disks``, nodes register their disk ids and disks get corrupted.
     """
     rng = Random(f"walk/{'disks/' * disks}{seed}")  # noqa: S311 -- seeded on purpose
     nodes, batch, chunk = rng.choice((1, 3, 3, 4, 5)), rng.choice((1, 64)), rng.choice((150, 1500))

@@ -1,4 +1,4 @@
-"""One run: a group, its clients, its faults, in three phases: warm-up and storm; calm; drain and judgement."""
+"""One simulation run, in phases: warm-up, faults (the "storm"), calm, and finally draining and the final checks."""
 
 from __future__ import annotations
 
@@ -36,25 +36,24 @@ from raftkv.consensus import engine, journal, seams, snapshot_receiver, snapshot
 
 WARM_UP_S: Final = 2.0
 PROGRESS_S: Final = 5.0
-"""After the last fault, a write must be acknowledged within so long."""
+"""After the last fault, a write must be acknowledged within this time."""
 AMBUSH_S: Final = 1.5
-"""So long a fault lies in wait, looking again every so often."""
+"""How long a deferred fault waits for a snapshot transfer to begin."""
 AMBUSH_STEP_S: Final = 0.001
 SETTLED_POLL_S: Final = 0.25
 VIOLATION_LINES: Final = 400
-"""Of the trace, with each violation."""
+"""The number of trace lines kept with each violation."""
 FILE_CHUNK_BYTES: Final = 512
-"""What a checksum in a snapshot's file covers, and what a node loads of it in one tick: small, as the files are."""
+"""The checksummed chunk size of snapshot files. Like SLICE_BYTES, it is scaled down because the files are small."""
 SLICE_BYTES: Final = 2048
 LOG_SLICES: Final = (journal.SLICE_BYTES_MAX, journal.SLICE_BYTES_MAX, 0, 300)
-"""How many bytes of entries the engine is given at once, one of these a run: simulated entries are small, and users'
-may each be larger than a slice."""
+"""Byte limits for a slice of entries, one per run. Small limits model real entries that are larger than a slice."""
 KINDS: Final = ("session", "list", "register", "session")
 
 
 @dataclass(slots=True)
 class Result:
-    """What a run was and what it found."""
+    """The statistics and the outcome of one run."""
 
     seed: int
     profile: str
@@ -69,27 +68,27 @@ class Result:
     unknown: int = 0
     reads: int = 0
     recovery_s: float = 0.0
-    """From the last fault to the next acknowledged write."""
+    """The time from the end of the faults to the next acknowledged write."""
     faults: Counter[str] = field(default_factory=Counter)
     done: dict[int, float] = field(default_factory=dict)
-    """Which faults happened, and when, in seconds of the storm; what cannot be done (a leader to isolate) does not."""
+    """Maps each injected fault's number to its time in the fault phase. Faults that were not possible are omitted."""
     coverage: Counter[coverage.Cell] = field(default_factory=Counter)
     guards: Counter[str] = field(default_factory=Counter)
     trace_hash: str = ""
     violation: str = ""
     tail: list[str] = field(default_factory=list)
-    """The newest lines of the trace: as many as were asked for, and at least some when there is a violation."""
+    """The last lines of the trace: as many as requested, and at least VIOLATION_LINES after a violation."""
     notes: list[str] = field(default_factory=list)
-    """The whole trace without messages: faults, crashes, starts, leaders, and what was found."""
+    """The whole trace without messages: faults, crashes, starts, elections and the violation."""
 
     @property
     def kind(self) -> str:
-        """Which promise was broken; empty when none was."""
+        """The kind of violation; empty if there was none."""
         return self.violation.partition(":")[0]
 
 
 class World(Scene):
-    """Everything of one run."""
+    """A simulated cluster with its workloads, its nemesis and the phases of a run."""
 
     def __init__(self, seed: int, profile: Profile, nodes: int, only_faults: frozenset[int] | None = None) -> None:
         super().__init__(seed, profile, nodes)
@@ -123,7 +122,7 @@ class World(Scene):
 
     # -- phases
     def run(self) -> None:
-        """All phases. Raises Violation."""
+        """Run all phases. Raises Violation."""
         for node_id in self.ids:
             self.members[node_id].start()
         for client in self.clients:
@@ -140,7 +139,7 @@ class World(Scene):
         self.scheduler.run_until(self.scheduler.now + self.profile.storm_s)
         self._heal()
         healed = self.healed_s = self.scheduler.now
-        # Who waits for a disk that hung goes on when the sync that was begun has ended, and clients wait with it.
+        # A node blocked on a stalled sync resumes only when that sync ends, and its clients wait too.
         calm = max(healed, *(member.busy_until for member in self.members.values() if member.up))
         while self.history.last_acknowledged_s <= healed:
             in_time = self.scheduler.now < calm + PROGRESS_S
@@ -165,8 +164,8 @@ class World(Scene):
     def _storm(self) -> None:
         if not self.storming or not self.profile.faults:
             return
-        # Everything that a fault depends on is drawn before it is left out, and its details from dice of its own:
-        # a plan without it changes no other.
+        # Draw everything before deciding whether to skip the fault, and give each fault its own generator, so that
+        # skipping one fault changes no other.
         self.fault_number = number = self.fault_number + 1
         kinds = list(self.profile.faults)
         kind = self.rng.choices(kinds, [self.profile.faults[one] for one in kinds])[0]
@@ -180,7 +179,7 @@ class World(Scene):
         self.scheduler.after(gap_s, self._storm)
 
     def _lie_in_wait(self, number: int, kind: str, until: float) -> None:
-        """Strike while somebody is receiving a snapshot: by chance that is hardly ever hit."""
+        """Inject the fault once a node is receiving a snapshot, a window that random timing rarely hits."""
         if any(
             one.up and one.replica.snapshots.receiver.is_receiving for one in map(self.members.__getitem__, self.ids)
         ):
@@ -261,7 +260,7 @@ class World(Scene):
 
     # -- the end
     def result(self, violation: str, lines: int) -> Result:
-        """What there is to say about the run, with so many lines of the trace."""
+        """Build the run's result, with ``lines`` lines of the trace."""
         for member in self.members.values():
             self.collect(member)
         history = self.history
@@ -292,7 +291,7 @@ class World(Scene):
 
 @contextmanager
 def pinned(chunk_bytes: int = CHUNK_BYTES, log_slice: int = LOG_SLICES[0]) -> Iterator[None]:
-    """What the engine and the modules hold globally, set for a simulation and put back afterwards."""
+    """Patch the engine's and the modules' globals for a simulation, and restore them afterwards."""
     globals_of_engine = vars(seams)["syncobj"]
     with ExitStack() as stack:
         for owner, name, value in (
@@ -310,7 +309,7 @@ def pinned(chunk_bytes: int = CHUNK_BYTES, log_slice: int = LOG_SLICES[0]) -> It
 
 
 def _steady_hash(node: Any) -> int:
-    """The engine iterates over sets of nodes: their order must not depend on the process."""
+    """Hash a node deterministically. The engine iterates over sets of nodes, whose order must not vary by process."""
     return _hash_of(node._id)
 
 
@@ -321,7 +320,7 @@ def _hash_of(node_id: str) -> int:
 
 @contextmanager
 def without_collection() -> Iterator[None]:
-    """A run makes few cycles, so looking for them all the time costs more than it frees: it is done once, after it."""
+    """Defer garbage collection to the end of the run, which creates too few cycles to be worth collecting earlier."""
     enabled = gc.isenabled()
     gc.disable()
     gc.freeze()
@@ -342,9 +341,9 @@ def simulate(
     *,
     lines: int = 0,
 ) -> Result:
-    """One run, judged. ``only_faults``: as :attr:`chaos.sim.plan.Plan.faults`.
+    """Run and check one simulation. ``only_faults`` is as for :attr:`chaos.sim.plan.Plan.faults`.
 
-    ``lines``: how much of the trace is wanted even without a violation.
+    ``lines`` is the number of trace lines to return even without a violation.
     """
     weather = PROFILES[profile] if isinstance(profile, str) else profile
     log_slice = Random(f"{seed}/{weather.name}/{nodes}/slice").choice(LOG_SLICES)  # noqa: S311 -- seeded on purpose
@@ -353,8 +352,8 @@ def simulate(
 
 
 def judged(make: Callable[[], World], lines: int, limits: AbstractContextManager[None] | None = None) -> Result:
-    """Make a world and run it; ``limits`` is what is :func:`pinned` otherwise than it is by default."""
-    # In this order: as long as the engine's clock is pinned to a member of the world, the world is not garbage.
+    """Create a simulation and run it. ``limits`` replaces the default :func:`pinned` context."""
+    # Order matters: the simulation is not garbage while the engine's clock is still bound to one of its nodes.
     with without_collection(), limits or pinned():
         return _simulate(make(), lines)
 
@@ -367,5 +366,5 @@ def _simulate(world: World, lines: int) -> Result:
         violation = str(found)
         world.note("VIOLATION", "", violation)
     result = world.result(violation, lines)
-    world.trace.forget()  # most of what a run leaves behind: the collector need not walk through it
+    world.trace.forget()  # free the bulk of the run's objects, so that the collector need not traverse them
     return result
