@@ -432,7 +432,7 @@ def test_a_client_whose_new_rights_could_not_be_set_is_closed(leader):
 # ---------------------------------------------------------------- the node's own work
 def test_a_housekeeping_step_that_always_fails_does_not_skip_later_ones(make_cluster):
     cluster = make_cluster(1, start=False, timeout=1)
-    cluster.start_patched(0, "from raftkv.server.disk import Saves\nSaves.step = lambda self: 1 / 0")
+    cluster.start_patched(0, "from raftkv.server.disk import SaveTracker\nSaveTracker.step = lambda self: 1 / 0")
     cluster.wait_ready()
     with Wire(cluster.ports[0]) as idle:
         assert idle.is_closed()
