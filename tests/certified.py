@@ -14,7 +14,7 @@ DOMAIN = Settings().tls_peer_domain
 
 
 def node_files(authority, node_id="n1", hosts=None, **more):
-    """The settings that name a new certificate of this node."""
+    """Issue a node certificate and return the settings that point to it."""
     certificate, key = authority.issue(node_id, hosts or ["127.0.0.1", f"{node_id}.{DOMAIN}"], **more)
     return {"tls_cert_file": certificate, "tls_key_file": key, "tls_ca_cert_file": authority.file}
 
@@ -29,17 +29,19 @@ def node_tls(authority, node_id="n1", log=None, **settings):
 
 def client_context(authority, own=None):
     context = ssl.create_default_context(cafile=authority.file)
-    context.verify_flags |= ssl.VERIFY_X509_STRICT  # as from Python 3.13 on
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
     if own:
         context.load_cert_chain(*own)
     return context
 
 
 class Far:
-    """The client's end of a TLS connection in memory, so that a test says which bytes travel when."""
+    """The client side of an in-memory TLS connection, so that a test controls when each byte is delivered."""
 
     def __init__(self, context, exchange):
-        """``exchange`` sends bytes and gives the answer. The last flight of the handshake leaves with the first data."""
+        """``exchange`` sends bytes and returns the response. The handshake's last flight is sent with the
+        first data.
+        """
         self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._in, self._out, server_hostname="127.0.0.1")
         while True:

@@ -1,7 +1,8 @@
-"""docker/compose.yaml as its users have it: built, started, hit and ended with compose, asked at the host's ports.
+"""Tests docker/compose.yaml as a user would: build, start, kill and stop with Compose, and connect through host ports.
 
-pytest does not look for a file of this name: only ``make test-docker`` names it, because it needs a Docker engine and
-minutes for the first image. Containers, volumes and network are removed at the end; the image stays for the next run.
+pytest does not collect this file by default. Only ``make test-docker`` runs it, because it needs a Docker engine and
+the first build takes minutes. Containers, volumes and the network are removed afterwards; the image is kept for the
+next run.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ OWN_VARIABLES: Final = ("RAFTKV_REQUIREPASS", "RAFTKV_PEER_SECRET", "BIND", "CLI
 
 
 def run(*words: str, env: dict[str, str] | None = None) -> str:
-    """Standard output; fails the test with all that the command said when it fails."""
+    """Run a command and return its standard output. If it fails, fail the test with its output."""
     done = subprocess.run(words, cwd=ROOT, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{' '.join(words)}\n{done.stdout[-4000:]}\n{done.stderr[-4000:]}"
     return done.stdout
@@ -40,7 +41,7 @@ def works(*words: str, env: dict[str, str] | None = None) -> bool:
 
 
 def compose_command() -> list[str]:
-    """Docker's plugin, or the program that was there before it."""
+    """Return the command for the Compose plugin, or for the older standalone docker-compose."""
     if works("docker", "compose", "version"):
         return ["docker", "compose"]
     assert shutil.which("docker-compose"), "install Docker's plugin compose, or the Debian package docker-compose"
@@ -48,7 +49,9 @@ def compose_command() -> list[str]:
 
 
 def builder() -> dict[str, str]:
-    """Variables that choose BuildKit, where a client on the PATH has it: Docker's old builder takes twice the time."""
+    """Return the variables that enable BuildKit, if a client on the PATH has it. The legacy builder is twice
+    as slow.
+    """
     for folder in os.get_exec_path():
         client = Path(folder, "docker")
         chosen = {"DOCKER_BUILDKIT": "1", "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
@@ -58,7 +61,7 @@ def builder() -> dict[str, str]:
 
 
 class Compose:
-    """A project of its own: other names, ports and image than a cluster that somebody uses."""
+    """An isolated Compose project, whose names, ports and image do not clash with a real cluster."""
 
     def __init__(self) -> None:
         ports = free_ports(3 * len(NODES))
@@ -85,7 +88,7 @@ class Compose:
         self.leader()
 
     def client(self, node: str) -> Redis:
-        """A plain client at the host's port."""
+        """Return a redis-py client connected to the node's host port."""
         return Redis(port=self.ports[node], password=self.password, decode_responses=True, socket_timeout=10)
 
     def leader(self) -> str:
@@ -108,14 +111,14 @@ def compose() -> Iterator[Compose]:
         compose("down", "--volumes", "--remove-orphans", "--timeout", "5")
 
 
-def test_a_write_at_one_node_is_read_at_the_others_and_the_map_leads_to_the_hosts_ports(compose):
+def test_write_is_readable_on_all_nodes_and_host_ports_are_advertised(compose):
     compose.client("n1").set("greeting", "hello")
     assert [compose.client(node).get("greeting") for node in NODES] == ["hello"] * 3
     mapped = compose.client("n2").execute_command("RAFT.STATUS", "client_addresses")
     assert mapped["client_addresses"] == [f"127.0.0.1:{port}" for port in compose.ports.values()]
 
 
-def test_data_over_http_as_who_comes_from_volt_asks_for_it(compose):
+def test_http_api_serves_volt_style_requests(compose):
     first, second = (f"http://localhost:{compose.env[f'{node}_API_PORT']}/kv/volt" for node in ("N1", "N2"))
     curl = ["curl", "-s", "--noproxy", "*", "-H", f"Authorization: Bearer {compose.password}"]
     assert json.loads(run(*curl, first, "-d", '{"value": "v"}')) == {"success": True}
@@ -123,7 +126,7 @@ def test_data_over_http_as_who_comes_from_volt_asks_for_it(compose):
     assert json.loads(run(*curl[:-2], second))["code"] == "NOAUTH"
 
 
-def test_one_container_as_who_comes_from_bolt_starts_it(compose):
+def test_single_container_serves_a_bolt_client(compose):
     (port,) = free_ports(1)
     settings = ("ADMIN_PASSWORD=secret", f"ADVERTISE=127.0.0.1:{port}", "MAXMEMORY=25%")
     words = ["-p", f"127.0.0.1:{port}:7379", *(f"--env=RAFTKV_{one}" for one in settings)]
@@ -138,7 +141,7 @@ def test_one_container_as_who_comes_from_bolt_starts_it(compose):
         run("docker", "rm", "--force", "--volumes", container)
 
 
-def test_all_become_healthy_and_none_is_root_or_runs_the_slow_path(compose):
+def test_all_nodes_are_healthy_run_as_non_root_and_use_the_fast_path(compose):
     compose.wait_healthy()
     for node in NODES:
         processes = run("docker", "top", compose.container(node), "-eo", "uid,pid,args").splitlines()[1:]
@@ -147,7 +150,7 @@ def test_all_become_healthy_and_none_is_root_or_runs_the_slow_path(compose):
         assert compose.client(node).info("server")["fast_path"] == "c"
 
 
-def test_what_was_acknowledged_survives_kill_9_of_the_leaders_container(compose):
+def test_acknowledged_writes_survive_kill_9_of_the_leader_container(compose):
     leader = compose.leader()
     others = [node for node in NODES if node != leader]
     writer = compose.client(others[0])
@@ -161,7 +164,7 @@ def test_what_was_acknowledged_survives_kill_9_of_the_leaders_container(compose)
             writer.set(f"key:{number}", number)
             acknowledged.append(number)
         except RedisError:
-            pass  # it may have happened or not; nobody was promised anything
+            pass  # the outcome is unknown, and nothing was acknowledged
 
     for number in range(100_000):
         write(number)
@@ -189,7 +192,7 @@ def answers(client: Redis) -> bool:
         return False
 
 
-def test_a_leader_that_is_told_to_stop_hands_over_and_ends_with_exit_code_0(compose):
+def test_stopped_leader_transfers_leadership_and_exits_with_0(compose):
     leader = compose.leader()
     container = compose.container(leader)
     run("docker", "stop", "--time", "30", container)
@@ -198,9 +201,9 @@ def test_a_leader_that_is_told_to_stop_hands_over_and_ends_with_exit_code_0(comp
     run("docker", "start", container)
 
 
-def test_down_and_up_keep_the_data_and_take_a_new_password_as_it_is_written(compose):
+def test_down_and_up_keep_the_data_and_accept_a_new_password_verbatim(compose):
     compose.client("n2").set("kept", "yes")
-    assert len(compose.password) == 48  # made up, as nobody gave one
+    assert len(compose.password) == 48  # generated, because none was given
     compose("down")
     compose.start(RAFTKV_REQUIREPASS=(given := 'it\'s "$HOME" \\n ü'))
     assert compose.password == given

@@ -1,4 +1,4 @@
-"""The HTTP API of one node: routes, what tools send, errors, who may ask."""
+"""The HTTP API on one node: routes, request parsing, errors and access control."""
 
 from __future__ import annotations
 
@@ -143,13 +143,13 @@ def test_documents(web):
 
 
 @pytest.mark.parametrize("value", ["[" * 300 + "]" * 300, "[" * 99_999, "1e999", r'"\ud800"'], ids=len)
-def test_a_document_that_is_refused_leaves_the_old_one(web, value):
+def test_rejected_document_leaves_the_old_value(web, value):
     web("POST /json/d", {"value": 1})
     assert web("POST /json/d", f'{{"value": {value}}}').refused == INVALID
     assert web("GET /json/d").ok == {"value": 1}
 
 
-def test_an_eventual_database_refuses_what_it_cannot_promise(web):
+def test_eventual_database_rejects_features_that_need_consensus(web):
     written = web("POST /counters/n?db=carts")
     assert (written.ok, written.headers["Raft-Index"]) == ({"value": 1}, None)
     for answer in (
@@ -161,7 +161,7 @@ def test_an_eventual_database_refuses_what_it_cannot_promise(web):
     assert web("POST /batch/get?db=1", {"keys": ["n", "b"]}).ok == {"values": ["1", "b"]}
 
 
-# ---------------------------------------------------------------- what is sent
+# ---------------------------------------------------------------- request parsing
 @pytest.mark.parametrize(
     ("encoding", "content_type"),
     [
@@ -169,7 +169,7 @@ def test_an_eventual_database_refuses_what_it_cannot_promise(web):
         ("utf-16", "application/json"), ("latin-1", "application/json; charset=ISO-8859-1"),
     ],
 )  # fmt: skip
-def test_bodies_as_shells_and_editors_make_them(node, web, encoding, content_type):
+def test_bodies_in_encodings_used_by_shells_and_editors(node, web, encoding, content_type):
     body = '{\r\n    "value":  "é+%41"\r\n}\r\n'.encode(encoding)
     assert web("POST /kv/k", iter([body[:5], body[5:]]), content_type=content_type).ok == DONE
     assert ask(node, "GET", "k") == "é+%41".encode()
@@ -228,14 +228,14 @@ def test_powershell(web):
         ("DELETE /json/k", {"path": "$.a"}, "URL"),
     ],
 )
-def test_a_mistake_is_named_and_nothing_is_done(node, web, line, body, says):
+def test_invalid_request_is_explained_and_has_no_effect(node, web, line, body, says):
     answer = web(line, body)
     assert answer.refused == INVALID
     assert says in answer.problem["detail"]
     assert ask(node, "DBSIZE") == 0
 
 
-def test_errors_of_http_itself_are_problems_too(node, web):
+def test_http_level_errors_are_problem_documents(node, web):
     assert web("GET /nothing").refused == web("GET /kv/").refused == (404, "NOROUTE")
     assert web("PUT /kv/k").refused == (405, "METHOD")
     assert web("POST /raw/k", iter([bytes(1 << 20)] * 3)).refused == (413, "TOOLARGE")
@@ -247,7 +247,7 @@ def test_errors_of_http_itself_are_problems_too(node, web):
     assert ask(node, "DBSIZE") == 0
 
 
-def test_half_a_body_is_not_stored(node, web, wait_until):
+def test_truncated_body_is_not_stored(node, web, wait_until):
     with web.connect() as connection:
         connection.send(b"POST /raw/k" + HEAD + b"Content-Length: 8\r\n\r\nhalf")
         wait_until(lambda: b"name=http" in ask(node, "CLIENT", "LIST"), "it is a client")
@@ -255,8 +255,8 @@ def test_half_a_body_is_not_stored(node, web, wait_until):
     assert ask(node, "DBSIZE") == 0
 
 
-# ---------------------------------------------------------------- who asks
-def test_every_route_wants_credentials(web):
+# ---------------------------------------------------------------- access control
+def test_every_route_requires_credentials(web):
     for path, methods in ROUTES.items():
         for line in (f"{method} {path.format(key='k')}" for method in methods):
             assert web(line, authorization=None).refused == (401, "NOAUTH")
@@ -272,7 +272,7 @@ def test_forms_of_credentials(web):
     assert web.send(b"POST /raw/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n").refused == (401, "NOAUTH")
 
 
-def test_nothing_stays_on_a_connection(web):
+def test_no_state_persists_between_requests_on_a_connection(web):
     with web.connect() as one:
         assert web("POST /kv/k?db=jobs", {"value": "v"}, over=one).ok == DONE
         socket = one.sock
@@ -309,7 +309,7 @@ def user(node, web, name, rules):
         ("role:admin", set(REQUESTS)),
         ("role:readwrite", set(REQUESTS)),
         ("role:readonly", READS),
-        ("+@all ~own:*", {"GET /keys"}),  # as in Redis, names are no secret to who may SCAN
+        ("+@all ~own:*", {"GET /keys"}),  # as in Redis, a user who may SCAN sees all key names
         ("+get ~*", {"GET /kv/{key}", "GET /raw/{key}", "GET /counters/{key}"}),
     ],
 )
@@ -325,7 +325,7 @@ def test_every_route_by_every_role(node, web, rules, allowed):
 
 
 @pytest.mark.parametrize("lacks", ["multi", "exec", "incrby", "select"])
-def test_a_request_that_is_allowed_in_part_does_nothing(node, web, lacks):
+def test_partly_permitted_request_has_no_effect(node, web, lacks):
     assert user(node, web, "part", f"+@all ~* -{lacks}")("POST /counters/n?db=2", {"ttl": 99}).refused == (
         403,
         "NOPERM",
@@ -334,7 +334,7 @@ def test_a_request_that_is_allowed_in_part_does_nothing(node, web, lacks):
     assert lacks.encode() in ask(node, "ACL", "LOG", "1")[0]
 
 
-def test_an_idempotency_key_is_its_users_own(node, web):
+def test_idempotency_keys_are_scoped_per_user(node, web):
     ada, grace = (user(node, web, name, "role:readwrite") for name in ("ada", "grace"))
     assert [one("POST /counters/n", idempotency_key="same").ok["value"] for one in (ada, grace) * 2] == [1, 2, 1, 2]
     ask(node, "ACL", "SETUSER", "ada", ">chosen:ü")
@@ -343,7 +343,7 @@ def test_an_idempotency_key_is_its_users_own(node, web):
     assert ada("POST /counters/n", idempotency_key="same").refused == (403, "NOPERM")
 
 
-def test_a_user_who_is_removed_while_the_body_comes_writes_nothing(node, web):
+def test_user_deleted_during_body_upload_writes_nothing(node, web):
     leaving = user(node, web, "leaving", "role:readwrite")
 
     def body():
@@ -356,7 +356,7 @@ def test_a_user_who_is_removed_while_the_body_comes_writes_nothing(node, web):
     assert ask(node, "DBSIZE") == 0
 
 
-def test_a_wrong_password_is_noted_although_its_client_has_left(node, web):
+def test_failed_login_is_logged_after_the_client_disconnects(node, web):
     user(node, web, "hasty", "")
 
     def is_noted():
@@ -368,7 +368,7 @@ def test_a_wrong_password_is_noted_although_its_client_has_left(node, web):
     node.wait_until(is_noted, "it is noted")
 
 
-def test_raft_once_goes_by_the_rights_of_now(node, web):
+def test_raft_once_checks_current_permissions(node, web):
     with node.connect(0) as connection:
         connection.ask("AUTH", *user(node, web, "late", "role:readwrite").password.split(":"))
         connection.ask("MULTI")
@@ -379,7 +379,7 @@ def test_raft_once_goes_by_the_rights_of_now(node, web):
     assert ask(node, "DBSIZE") == 0
 
 
-def test_pages_of_other_origins_are_refused(node, web):
+def test_cross_origin_requests_are_rejected(node, web):
     for origin in ("null", PAGE + ".other.example", PAGE + ":8443", "http://localhost"):
         for answer in (web("POST /counters/n", origin=origin), web("OPTIONS /counters/n", origin=origin)):
             assert (answer.refused, answer.headers["Access-Control-Allow-Origin"]) == ((403, "ORIGIN"), None)
@@ -390,7 +390,7 @@ def test_pages_of_other_origins_are_refused(node, web):
     assert ask(node, "DBSIZE") == 0
 
 
-def test_names_and_pages_that_are_allowed(web):
+def test_allowed_hosts_and_origins(web):
     for host in ("kv.EXAMPLE", "kv.example.:80", "localhost:3000", "[::1]:9379", "[::1]"):
         assert web("GET /keys", host=host, sec_fetch_site="none").status == 200
     before = web("OPTIONS /kv/k", origin=PAGE, authorization=None).headers
@@ -402,8 +402,8 @@ def test_names_and_pages_that_are_allowed(web):
     assert (answer.status, answer.headers["Access-Control-Allow-Origin"]) == (404, PAGE)
 
 
-# ---------------------------------------------------------------- a client like any other
-def test_limits_and_statistics_hold(node, web):
+# ---------------------------------------------------------------- limits shared with RESP clients
+def test_client_limits_and_statistics_apply(node, web):
     with setting(node, "maxclients", "1"):
         assert web("GET /keys").refused == (503, "TRYAGAIN")
     ask(node, "CONFIG", "RESETSTAT")
@@ -413,7 +413,7 @@ def test_limits_and_statistics_hold(node, web):
         assert web("GET /raw/k").refused == (503, "CLOSED")
 
 
-def test_a_write_whose_client_is_killed_is_in_doubt(node, web, wait_until):
+def test_write_of_a_killed_client_has_unknown_outcome(node, web, wait_until):
     ask(node, "CLIENT", "PAUSE", "60000", "WRITE")
     with ThreadPoolExecutor() as pool:
         asked = pool.submit(web, "POST /counters/n")
@@ -423,7 +423,7 @@ def test_a_write_whose_client_is_killed_is_in_doubt(node, web, wait_until):
     assert (asked.result().status, asked.result().problem["definite"]) == (504, False)
 
 
-def test_full_memory_refuses_a_request_as_a_whole(node, web, wait_until):
+def test_full_memory_rejects_the_whole_request(node, web, wait_until):
     assert web("POST /raw/k", bytes(1_500_000)).ok == DONE
     assert web("POST /counters/n", idempotency_key="roomy").ok == {"value": 1}
     with setting(node, "maxmemory", "1mb"):
@@ -435,7 +435,7 @@ def test_full_memory_refuses_a_request_as_a_whole(node, web, wait_until):
     assert web("POST /json/n", {"value": 1}, idempotency_key="full").ok == DONE
 
 
-def test_without_space_a_repetition_still_gets_its_answer(node, web, wait_until):
+def test_retry_gets_its_cached_response_when_the_disk_is_full(node, web, wait_until):
     if shutil.disk_usage(node.members[0].data).free >= 1 << 40:
         pytest.skip("more is free than disk_low_bytes can ask for")
     assert web("POST /counters/n", idempotency_key="before").ok == {"value": 1}
@@ -451,7 +451,7 @@ def test_without_space_a_repetition_still_gets_its_answer(node, web, wait_until)
 @pytest.mark.parametrize(
     "row", ["PING", "WATCH k;MULTI;INCR n", "MULTI;INCR n;SELECT 2", "MULTI;INCR n;EVAL return 0", "SELECT 1;MULTI"]
 )
-def test_what_raft_once_does_not_take(node, row):
+def test_raft_once_rejects_unsupported_transactions(node, row):
     with node.connect(0) as connection:
         for command in row.split(";"):
             connection.ask(*command.split())

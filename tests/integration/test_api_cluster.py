@@ -1,4 +1,4 @@
-"""The HTTP API of three nodes: what a read sees, and that a repeated write is done once."""
+"""The HTTP API on three nodes: read consistency and exactly-once retries."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def index(answer):
     return int(answer.headers["Raft-Index"])
 
 
-def test_the_index_of_a_write_lets_any_node_show_it(webs):
+def test_write_index_gives_read_your_writes_on_any_node(webs):
     before = 0
     for turn in range(18):
         written = webs[turn % 3]("POST /counters/turns")
@@ -44,13 +44,13 @@ def test_the_index_of_a_write_lets_any_node_show_it(webs):
         before = index(read)
 
 
-def test_a_follower_that_redirects_others_serves(cluster, webs):
+def test_follower_serves_http_with_redirect_moved(cluster, webs):
     place = cluster.follower()
     with setting(cluster, "redirect", "moved", at=place):
         assert webs[place]("POST /counters/moved").ok == webs[place]("GET /counters/moved").ok == {"value": 1}
 
 
-def test_a_repetition_gets_the_first_answer_at_any_node(webs):
+def test_retry_gets_the_first_response_on_any_node(webs):
     webs[0]("POST /lists/l?db=3", {"values": ["a", "b"]})
     with ThreadPoolExecutor(9) as pool:
         answers = list(pool.map(lambda web: web("POST /pop/l?db=3", idempotency_key="pop"), webs * 3))
@@ -65,14 +65,14 @@ def test_a_repetition_gets_the_first_answer_at_any_node(webs):
     assert webs[0]("GET /keys?db=3&count=10000").ok["keys"] == ["l"]
 
 
-def test_a_leader_that_is_cut_off_says_what_it_knows(cluster, webs):
+def test_partitioned_leader_serves_only_local_reads(cluster, webs):
     old = cluster.leader()
     alone, other = webs[old], webs[old - 1]
     assert alone("POST /counters/cut").ok == {"value": 1}
     ask(cluster, "FAULT", "CUT", "*", at=old)
     try:
         lost = alone("POST /counters/cut", idempotency_key="cut").problem
-        assert (lost["status"], lost["definite"]) in {(504, False), (503, True)}  # the latter once it has stepped down
+        assert (lost["status"], lost["definite"]) in {(504, False), (503, True)}  # 503 once it has stepped down
         again = insist([other], "POST /counters/cut", "cut")
         assert again.ok == {"value": 2}
         assert alone("GET /counters/cut?consistency=local").ok == {"value": 1}
@@ -83,7 +83,7 @@ def test_a_leader_that_is_cut_off_says_what_it_knows(cluster, webs):
 
 
 def insist(webs, line, key):
-    """At one node after the other, until there is an answer."""
+    """Retry the request on each node in turn until one gives a definite response."""
     turns = cycle(webs)
 
     def attempt():

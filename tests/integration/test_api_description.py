@@ -1,4 +1,4 @@
-"""schemathesis reads the description that a node serves, and holds the node to it, with right requests and wrong ones."""
+"""Uses schemathesis to check a node against its own OpenAPI document, with valid and invalid requests."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from tests.integration.web import serving
 
 CONFIGURATION = """
 [parameters]
-"query.db" = "2"  # which names there are, the description does not tell
-"query.consistency" = "at-least-1"  # for an index that the log has not reached, 503 is right
+"query.db" = "2"  # the document does not list the database names
+"query.consistency" = "at-least-1"  # an index beyond the log would correctly return 503
 
-# Reads shall find something, so that their answers are checked.
+# Point reads at existing keys, so that their responses are checked.
 [[operations]]
 include-operation-id = "get_document"
 parameters = { "path.key" = "a-document" }
@@ -27,7 +27,7 @@ parameters = { "path.key" = "a-number" }
 
 [[operations]]
 include-path = "/json/{key}"
-checks.positive_data_acceptance.enabled = false  # no schema says what a JSONPath is
+checks.positive_data_acceptance.enabled = false  # the schema cannot express JSONPath syntax
 
 [checks]
 use_after_free.enabled = false  # a key that was deleted can be written again
@@ -39,7 +39,7 @@ positive_data_acceptance.expected-statuses = [200, 404, 409, 422]
 @pytest.mark.parametrize(
     ("phases", "examples"), [("fuzzing", 3), pytest.param("examples,coverage,fuzzing", 100, marks=pytest.mark.soak)]
 )
-def test_the_node_does_what_its_description_says(tmp_path, phases, examples):
+def test_node_conforms_to_its_openapi_document(tmp_path, phases, examples):
     (tmp_path / "schemathesis.toml").write_text(CONFIGURATION)
     with serving(tmp_path, 1, requirepass="sesame", fsync="no") as (_, (web,)):
         assert web("POST /json/a-document?db=2", {"value": {"name": [1]}}).ok

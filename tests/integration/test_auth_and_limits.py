@@ -1,4 +1,6 @@
-"""Passwords, limits and garbage at the client port: every client gets its error, the node lives and stays small."""
+"""Passwords, limits and garbage on the client port. Each client gets an error, and the node survives in
+bounded memory.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +28,11 @@ MIB = 1 << 20
 
 @pytest.fixture(scope="module")
 def guarded(tmp_path_factory):
-    """Three nodes with a password and small limits, for all tests of this file."""
+    """A three-node cluster with a password and small limits, shared by all tests in this file."""
     cluster = Cluster(
         free_layout(3, tmp_path_factory.mktemp("guarded")), requirepass=PASSWORD, client_query_buffer_limit=4 * MIB,
         client_output_buffer_limit=4 * MIB, proto_max_bulk_len=3 * MIB, maxclients=40, timeout=0,
-        request_timeout_ms=60_000, election_timeout_ms=3000, heartbeat_ms=100,  # replies of 256 MiB take a busy machine long
+        request_timeout_ms=60_000, election_timeout_ms=3000, heartbeat_ms=100,  # 256 MiB replies are slow on a busy machine
     )  # fmt: skip
     try:
         cluster.start_all()
@@ -42,7 +44,7 @@ def guarded(tmp_path_factory):
 
 @pytest.fixture
 def port(guarded):
-    """Of a follower: its own limits, and everything forwarded."""
+    """A follower's port, so that the follower's own limits apply and every write is forwarded."""
     guarded.heal()
     return guarded.ports[guarded.follower()]
 
@@ -71,7 +73,7 @@ def _assert_healthy(cluster: Cluster) -> None:
 
 
 class TestPassword:
-    def test_nothing_but_auth_works_without_it(self, guarded, port):
+    def test_only_auth_works_without_the_password(self, guarded, port):
         with Wire(port) as wire:
             for words in (
                 ("GET", "k"), ("SET", "k", 1), ("PING",), ("MULTI",), ("EXEC",), ("INFO",), ("CLIENT", "ID"), ("SELECT", 0),
@@ -101,7 +103,7 @@ class TestPassword:
             assert wire.do("QUIT") == OK
             assert wire.is_closed()
 
-    def test_a_pipeline_behind_auth_is_not_held_to_the_limits_before_it(self, guarded, port):
+    def test_commands_pipelined_after_auth_get_the_authenticated_limits(self, guarded, port):
         large = b"x" * 200_000
         with Wire(port) as wire:
             wire.send(resp("AUTH", PASSWORD) + resp("SET", "large", large) + resp("STRLEN", "large") + resp("PING"))
@@ -118,7 +120,7 @@ class TestPassword:
                 assert wire.read() == ("error", error)
                 wire.rest()
 
-    def test_limits_before_auth_hold_again_after_reset(self, guarded, port):
+    def test_limits_before_auth_apply_again_after_reset(self, guarded, port):
         with _login(port) as wire:
             assert wire.do("SET", "large", b"x" * 20_000) == OK
             assert wire.do("RESET") == ("simple", "RESET")
@@ -131,7 +133,7 @@ class TestPassword:
             assert wire.do("STRLEN", "large") == ("integer", 20_000)
             assert wire.do("ECHO", b"x" * 20_000) == ("bulk", b"x" * 20_000)
 
-    def test_the_password_is_nowhere_to_be_read(self, guarded, port):
+    def test_no_command_reveals_the_password(self, guarded, port):
         with _login(port) as wire:
             assert wire.do("CONFIG", "GET", "requirepass")[1][1][1] != PASSWORD.encode()
             for words in (
@@ -145,7 +147,7 @@ class TestPassword:
 
 
 class TestLimits:
-    def test_one_client_too_many_is_told(self, guarded, port):
+    def test_client_above_maxclients_gets_an_error(self, guarded, port):
         with contextlib.ExitStack() as stack:
             wires = [stack.enter_context(Wire(port)) for _ in range(38)]
             assert wires[0].do("AUTH", PASSWORD) == OK
@@ -163,8 +165,8 @@ class TestLimits:
         _assert_healthy(guarded)
 
     @pytest.mark.skipif(shutil.which("prlimit") is None, reason="prlimit (util-linux) is not installed")
-    def test_clients_do_not_take_the_files_that_the_log_needs(self, tmp_path):
-        """With a limit of open files far below maxclients, the log still gets its next segments."""
+    def test_clients_cannot_exhaust_the_file_descriptors_of_the_log(self, tmp_path):
+        """The log can still create segments when the open file limit is far below maxclients."""
         cluster = Cluster(free_layout(1, tmp_path))
         member = cluster.members[0]
         member.directory.mkdir()
@@ -193,7 +195,7 @@ class TestLimits:
         finally:
             cluster.close()
 
-    def test_declarations_above_a_limit_close_the_connection(self, guarded, port):
+    def test_declared_lengths_above_a_limit_close_the_connection(self, guarded, port):
         for sent, error in (
             (b"*2147483648\r\n", "ERR Protocol error: invalid multibulk length"),
             (b"*99999999999999999999\r\n", "ERR Protocol error: invalid multibulk length"),
@@ -221,7 +223,7 @@ class TestLimits:
             assert rest in {b"", b"-ERR Protocol error: query buffer limit exceeded\r\n"}
         _assert_healthy(guarded)
 
-    def test_a_value_above_the_output_limit_closes_its_reader_and_says_why(self, guarded, port):
+    def test_value_above_the_output_limit_disconnects_the_reader_and_logs_why(self, guarded, port):
         place = guarded.ports.index(port)
         with _login(port) as wire:
             assert wire.do("SET", "huge", b"x" * (2 * MIB)) == OK
@@ -263,7 +265,9 @@ class TestLimits:
         _assert_healthy(guarded)
 
     def test_a_mixed_pipeline_with_huge_replies_does_not_harm_the_cluster(self, guarded, port):
-        """A write among the reads sends all of them to the leader: their replies must not flood the link."""
+        """A write among the reads forwards the whole pipeline to the leader. Its replies must not flood the
+        peer link.
+        """
         with _login(port) as wire:
             assert wire.do("SET", "large", b"x" * MIB) == OK
         term = guarded.status(guarded.leader())["term"]
@@ -274,7 +278,7 @@ class TestLimits:
                 wire.half_close()
             rest = wire.rest()
             assert len(rest) < 64 * MIB
-        # The follower answers from its own log if it applies the entry first, and then its own output limit holds.
+        # If the follower applies the entry first, it replies from its own state and its own output limit applies.
         if b"-UNKNOWN the commands were applied" not in rest:
             assert rest == b""
             log = guarded.members[guarded.ports.index(port)].log
@@ -305,7 +309,7 @@ class TestLimits:
             finally:
                 assert admin.do("CONFIG", "SET", "timeout", 0) == OK
 
-    def test_who_waits_for_the_node_is_not_idle(self, guarded, port):
+    def test_paused_subscribed_and_monitoring_clients_are_not_idle(self, guarded, port):
         with _login(port) as held, _login(port) as subscriber, _login(port) as monitor, _login(port) as idle:
             subscriber.do("HELLO", 3)
             subscriber.do("SUBSCRIBE", "news")
@@ -345,7 +349,7 @@ class TestGarbage:
         guarded.wait_converged()
 
     @pytest.mark.parametrize("method", ["POST", "PUT", "OPTIONS"])
-    def test_a_request_of_a_browser_runs_no_command(self, shared_cluster, method):
+    def test_http_request_from_a_browser_runs_no_command(self, shared_cluster, method):
         port = shared_cluster.ports[0]
         with Wire(port) as wire:
             assert wire.do("SET", "k", "v") == OK
@@ -416,8 +420,10 @@ WORDS = [
 ]  # fmt: skip
 
 
-def test_a_full_pipe_for_the_log_stops_nobody(tmp_path):
-    """Standard error is a pipe that is full before the node starts, and that nobody reads until it has served."""
+def test_full_stderr_pipe_does_not_block_the_node(tmp_path):
+    """Standard error is a pipe that is full before the node starts, and is not read until the node has served
+    requests.
+    """
     member = free_layout(1, tmp_path)[0]
     member.directory.mkdir(parents=True, exist_ok=True)
     reading, writing = os.pipe()

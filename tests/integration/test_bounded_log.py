@@ -1,4 +1,4 @@
-"""Under a load that never ends the log stays small, memory too, and nobody waits for a snapshot being written."""
+"""Under sustained writes the log and memory stay bounded, and snapshots do not stall clients."""
 
 from __future__ import annotations
 
@@ -17,21 +17,23 @@ from chaos.cluster import Cluster
 MIB = 1024 * 1024
 SMALL = {"segment_bytes": MIB, "snapshot_log_bytes": 4 * MIB, "log_retain_bytes": 2 * MIB}
 LOG_BYTES_MAX = 16 * MIB
-"""Segments until the snapshot (4 MiB), written while it is made (it takes a moment), retained (2 MiB), in use and spare."""
+"""Covers the snapshot threshold (4 MiB), writes during a snapshot, retained log (2 MiB), and active and spare
+segments.
+"""
 MOMENT_S = 0.7
-"""Where others have the processor, a snapshot takes longer: what is written in that time is allowed on top."""
+"""The expected snapshot time. On a busy machine snapshots take longer, and the extra writes are added to the bound."""
 KEYS = 4000
 VALUE_BYTES = 1024
 
 
 class Writer(threading.Thread):
-    """Overwrites the same keys again and again, a pipeline at a time."""
+    """Overwrites the same keys repeatedly, one pipeline at a time."""
 
     def __init__(self, cluster: Cluster, place: int, pipeline: int = 20) -> None:
         super().__init__(name="writer")
         self._connection = cluster.connect(place, timeout_s=30)
         self._pipeline = pipeline
-        self._values = [secrets.token_bytes(VALUE_BYTES) for _ in range(5 * pipeline)]  # no two alike in an entry
+        self._values = [secrets.token_bytes(VALUE_BYTES) for _ in range(5 * pipeline)]  # all distinct within an entry
         self.bytes = 0
         self.failure: BaseException | None = None
         self.stopped = threading.Event()
@@ -60,7 +62,7 @@ class Writer(threading.Thread):
 
 
 class Pulse(threading.Thread):
-    """One small write after the other: how long each took, and when."""
+    """Sends small writes one at a time, and records the start time and latency of each."""
 
     def __init__(self, cluster: Cluster, place: int, pause_s: float = 0.002) -> None:
         super().__init__(name="pulse")
@@ -83,10 +85,10 @@ class Pulse(threading.Thread):
 
 
 def log_bytes(cluster: Cluster, place: int) -> int:
-    """Bytes of the log's files on disk, spares included."""
+    """Return the size of the log files on disk, including spare segments."""
     total = 0
     for path in (cluster.members[place].directory / "data" / "log").iterdir():
-        with contextlib.suppress(FileNotFoundError):  # given up in this moment
+        with contextlib.suppress(FileNotFoundError):  # deleted concurrently
             total += path.stat().st_size
     return total
 
@@ -101,17 +103,17 @@ def snapshot_index(cluster: Cluster, place: int) -> int:
 
 
 def run_until(cluster: Cluster, writer: Writer, written: int, samples: list[tuple[int, int]]) -> None:
-    """Until ``writer`` has written so many bytes; samples (largest log, largest memory) of the nodes meanwhile."""
+    """Sample the nodes' largest log and memory sizes until ``writer`` has written ``written`` bytes."""
     while writer.bytes < written:
         assert writer.is_alive(), writer.failure
         logs = max(log_bytes(cluster, place) for place in cluster.running)
         memory = max(resident_bytes(pid) for pid in cluster.pids if pid)
         samples.append((logs, memory))
-        time.sleep(0.1)  # a sample interval, nothing waits for it
+        time.sleep(0.1)  # the sampling interval, not a wait for a condition
 
 
 def keep_writing(cluster: Cluster, total: int) -> tuple[list[tuple[int, int]], list[int]]:
-    """Write ``total`` bytes; the samples, and each node's snapshots' last indexes at the end."""
+    """Write ``total`` bytes, and return the samples and each node's final snapshot index."""
     writer = Writer(cluster, cluster.leader())
     writer.start()
     samples: list[tuple[int, int]] = []
@@ -124,7 +126,7 @@ def keep_writing(cluster: Cluster, total: int) -> tuple[list[tuple[int, int]], l
 
 
 def slow_snapshots_bytes(cluster: Cluster, total: int, seconds: float) -> int:
-    """What was written while the slowest snapshot took longer than a moment."""
+    """Return the bytes written during the time by which the slowest snapshot exceeded SNAPSHOT_S."""
     logs = "".join(cluster.members[place].log.read_text("utf-8") for place in range(3))
     slowest = max(map(float, re.findall(r"snapshot written .* seconds=([0-9.]+)", logs)))
     return int(total / seconds * max(0.0, slowest - MOMENT_S))
@@ -150,7 +152,7 @@ def test_log_and_memory_stay_bounded(make_cluster):
     samples, snapshots = keep_writing(cluster, total)
     check_bounds(samples, total, slow_snapshots_bytes(cluster, total, time.monotonic() - began))
     assert all(snapshots), "every node takes snapshots of its own"
-    # What is left must be enough to start from.
+    # The remaining files must be enough for a restart.
     cluster.kill(0, 1, 2)
     cluster.start_all()
     cluster.wait_ready()
@@ -160,7 +162,7 @@ def test_log_and_memory_stay_bounded(make_cluster):
 
 
 def test_no_client_waits_for_a_snapshot(make_cluster):
-    """Snapshots of some 60 MiB, one after the other on the leader; small writes go on beside them."""
+    """Small writes continue while the leader writes consecutive snapshots of about 60 MiB."""
     cluster = make_cluster()
     leader = cluster.leader()
     with cluster.connect(leader, timeout_s=60) as connection:
@@ -184,7 +186,7 @@ def test_no_client_waits_for_a_snapshot(make_cluster):
         f"{during[-1] * 1000:.0f} ms"
     )
     assert len(during) > 100
-    assert during[-1] < 0.75, "the goal is 250 ms; more than this is a stop, not a slow machine"
+    assert during[-1] < 0.75, "the goal is 250 ms; more than this is a stall, not a slow machine"
     assert during[int(len(during) * 0.99)] < 0.25
 
 

@@ -1,4 +1,4 @@
-"""A node starts on the settings that the Helm chart renders."""
+"""A node starts with the settings that the Helm chart renders."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ FLAGS = "settings.fsync=false,settings.eventual={1,2},settings.databases.carts=1
 
 
 @pytest.mark.parametrize("flags", [(), ("--set", FLAGS, "--namespace", "n" * 63)], ids=["file", "set"])
-def test_a_node_starts_on_what_the_chart_renders(make_cluster, tmp_path, flags):
+def test_node_starts_with_the_rendered_settings(make_cluster, tmp_path, flags):
     secret = {"password": 12345678, "peerSecret": 987654321012}
     text = render(*flags, release="r" * 53, secret=secret, settings=MORE if flags else MORE | VALUES)
     made = {one["kind"]: one for one in documents(text)}
@@ -27,7 +27,7 @@ def test_a_node_starts_on_what_the_chart_renders(make_cluster, tmp_path, flags):
         env[one["name"]] = value.replace("$(POD_NAMESPACE)", flags[-1] if flags else "default")
     assert load(None, env, {}).node_id == pod
 
-    # Addresses, members and files are the test cluster's own.
+    # The test cluster supplies its own addresses, members and files.
     names = ["cluster_id", *VALUES, "tls_auth_clients_user", "read_lease", "timeout"]
     cluster = make_cluster(1, **{name: env[f"RAFTKV_{name.upper()}"] for name in names})
     with cluster.connect(0) as connection:
@@ -36,6 +36,6 @@ def test_a_node_starts_on_what_the_chart_renders(make_cluster, tmp_path, flags):
 
 
 @pytest.mark.parametrize("password", [True, 1.5, 10**20])
-def test_a_password_whose_spelling_is_lost_is_refused(password):
+def test_password_that_yaml_would_alter_is_rejected(password):
     with pytest.raises(ValueError, match="put it in quotes"):
         render(secret={"password": password, "peerSecret": "s"})

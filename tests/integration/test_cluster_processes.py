@@ -1,4 +1,4 @@
-"""The cluster of processes that the other tests stand on: kill, stop, pause, start, converge."""
+"""Tests the multi-process cluster harness that other tests rely on: kill, stop, pause, start and converge."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def get(cluster, place: int, key: str) -> object:
         return connection.ask("GET", key)
 
 
-def test_a_killed_leader_is_replaced_and_comes_back(cluster):
+def test_killed_leader_is_replaced_and_rejoins(cluster):
     old = cluster.leader()
     put(cluster, old, "key", "before")
     cluster.kill(old)
@@ -32,7 +32,7 @@ def test_a_killed_leader_is_replaced_and_comes_back(cluster):
     cluster.wait_converged()
 
 
-def test_a_paused_leader_loses_its_office_and_knows_it(cluster):
+def test_paused_leader_is_replaced_and_steps_down(cluster):
     old = cluster.leader()
     put(cluster, old, "key", "1")
     cluster.pause(old)
@@ -44,8 +44,8 @@ def test_a_paused_leader_loses_its_office_and_knows_it(cluster):
     assert get(cluster, old, "key") == b"2"
 
 
-def test_a_survivor_alone_names_no_leader_until_one_is_back(make_cluster):
-    cluster = make_cluster(request_timeout_ms=60_000)  # the write waits for as long as a node takes to start
+def test_lone_survivor_reports_no_leader_until_a_peer_returns(make_cluster):
+    cluster = make_cluster(request_timeout_ms=60_000)  # the write waits while a node starts
     leader = cluster.leader()
     survivor, other = (place for place in range(3) if place != leader)
     cluster.kill(leader, other)
@@ -55,7 +55,7 @@ def test_a_survivor_alone_names_no_leader_until_one_is_back(make_cluster):
         cluster.start(other)
 
         def answer():
-            """A node that hears no majority for a second refuses writes. Once it hears one, it keeps them."""
+            """A node rejects writes after a second without a quorum, and queues them once it reaches a quorum again."""
             reply = connection.call("SET", "key", "1")
             return None if "hears too few members" in reply else reply
 
@@ -63,7 +63,7 @@ def test_a_survivor_alone_names_no_leader_until_one_is_back(make_cluster):
         assert connection.ask("CLUSTER", "INFO").startswith(b"cluster_state:ok")
 
 
-def test_a_stopped_node_ends_with_zero(cluster):
+def test_stopped_node_exits_with_zero(cluster):
     place = cluster.follower()
     assert cluster.stop(place) == 0
     put(cluster, cluster.leader(), "key", "1")
@@ -72,7 +72,7 @@ def test_a_stopped_node_ends_with_zero(cluster):
     assert get(cluster, place, "key") == b"1"
 
 
-def test_all_killed_at_once_keep_what_was_acknowledged(cluster):
+def test_acknowledged_writes_survive_killing_all_nodes(cluster):
     put(cluster, cluster.leader(), "key", "1")
     cluster.kill(0, 1, 2)
     assert cluster.running == []
@@ -81,7 +81,7 @@ def test_all_killed_at_once_keep_what_was_acknowledged(cluster):
     assert get(cluster, cluster.follower(), "key") == b"1"
 
 
-def test_one_node_is_a_cluster_and_settings_reach_it(make_cluster: Callable[..., object]):
+def test_single_node_cluster_receives_its_settings(make_cluster: Callable[..., object]):
     cluster = make_cluster(nodes=1, maxclients=77)
     with cluster.connect(0) as connection:
         assert connection.ask("CONFIG", "GET", "maxclients") == [b"maxclients", b"77"]
@@ -98,8 +98,8 @@ def test_the_shared_cluster_is_empty_again(shared_cluster):
         assert connection.ask("DBSIZE") == 0
 
 
-def test_a_node_that_hides_its_cluster_is_used_like_one_redis(make_cluster):
-    """Whoever finds a cluster refuses other databases, and keys of several slots."""
+def test_node_without_cluster_mode_works_like_standalone_redis(make_cluster):
+    """Clients that detect a cluster refuse to use other databases or multi-slot commands."""
     cluster = make_cluster(cluster_enabled="no")
     with redis.Redis(port=cluster.ports[cluster.follower()], db=3, decode_responses=True) as client:
         assert client.mset({"a": 1, "b": 2})

@@ -1,7 +1,7 @@
-"""Twenty clients, and nodes that are killed, stopped and restarted under them.
+"""Kills, pauses and restarts nodes under the load of twenty clients.
 
-Failure classes (see chaos/): total loss on failover, duplicate execution on retry, error returned but committed, acked
-before fsync, term or vote lost over a restart, empty reads on restart, stale reads after an election.
+Failure classes covered (see chaos/): total loss on failover, duplicate execution on retry, error returned but
+committed, acked before fsync, term or vote lost over a restart, empty reads on restart, stale reads after an election.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from raftkv.cli.resp import ErrorText
 from tests.integration.judging import describe, judge
 
 DEFAULT_TIMING = {"election_timeout_ms": 400, "heartbeat_ms": 50}
-"""The settings that users get: the figures printed here are about those."""
+"""The default settings, so that the printed measurements reflect what users get."""
 KILLS = 5
 
 
 # ---------------------------------------------------------------------- kill -9
 def kill_leader_again_and_again(cluster: Any, load: Load, kills: int) -> list[float]:
-    """The moments (on the history's clock) at which the leader was gone."""
+    """Kill and restart the leader repeatedly, and return the time of each kill on the history's clock."""
     moments = []
     for _ in range(kills):
         victim = cluster.leader()
@@ -84,7 +84,7 @@ def test_follower_killed(make_cluster, load_on):
 
 
 # ---------------------------------------------------------------- stop, terminate
-def test_paused_leader_neither_answers_from_the_past_nor_acknowledges(make_cluster, load_on):
+def test_paused_leader_serves_no_stale_read_and_no_false_acknowledgement(make_cluster, load_on):
     cluster = make_cluster(**DEFAULT_TIMING)
     load = load_on(cluster)
     old = cluster.leader()
@@ -116,7 +116,7 @@ def test_paused_leader_neither_answers_from_the_past_nor_acknowledges(make_clust
     )
 
 
-def test_leader_that_is_told_to_stop_hands_over(make_cluster, load_on):
+def test_stopped_leader_transfers_leadership(make_cluster, load_on):
     cluster = make_cluster(**DEFAULT_TIMING)
     load = load_on(cluster)
     gaps = []
@@ -137,7 +137,7 @@ def test_leader_that_is_told_to_stop_hands_over(make_cluster, load_on):
     assert min(measured) < 0.4, "leadership was not handed over: it took an election timeout"
 
 
-# ----------------------------------------------------------- the judge can condemn
+# ----------------------------------------------------------- the checker detects injected bugs
 READS_WITHOUT_ASKING = """
 from raftkv.consensus.reads import ReadIndex
 
@@ -174,7 +174,7 @@ def start_with(cluster: Any, patch: str) -> None:
     cluster.wait_ready()
 
 
-def test_planted_stale_reads_are_seen(make_cluster, load_on):
+def test_injected_stale_reads_are_detected(make_cluster, load_on):
     cluster = make_cluster(wait=False)
     cluster.kill(0, 1, 2)
     start_with(cluster, READS_WITHOUT_ASKING)
@@ -182,13 +182,13 @@ def test_planted_stale_reads_are_seen(make_cluster, load_on):
     load.wait_acknowledged(2000)
     load.stop()
     verdict = check(load.recorder.operations())
-    assert verdict.violations, "followers answered from their own past, and the judge did not see it"
+    assert verdict.violations, "followers served stale reads, and the checker missed it"
     assert {one.operations[0].action for one in verdict.violations} == {"read"}
 
 
 @pytest.mark.parametrize("forgets", [False, True], ids=["sessions", "no sessions"])
-def test_lost_replies_are_asked_for_again(make_cluster, load_on, forgets):
-    """Done exactly once with sessions; with the planted bug, twice, and the judge sees it."""
+def test_lost_replies_are_retried(make_cluster, load_on, forgets):
+    """Retries apply exactly once with sessions. With the injected bug they apply twice, and the checker detects it."""
     cluster = make_cluster(wait=False)
     cluster.kill(0, 1, 2)
     start_with(cluster, LOSES_REPLIES + FORGETS_SESSIONS * forgets)
@@ -199,7 +199,7 @@ def test_lost_replies_are_asked_for_again(make_cluster, load_on, forgets):
         return
     load.stop()
     verdict = check(load.read_all(cluster.addresses[cluster.leader()]))
-    assert verdict.violations, "writes were applied twice, and the judge did not see it"
+    assert verdict.violations, "writes were applied twice, and the checker missed it"
 
 
 # ------------------------------------------------------------------------- soak
@@ -224,7 +224,7 @@ def test_any_nodes_killed_and_stopped_at_any_time(make_cluster, load_on, seed):
         if rng.random() < 0.3:
             for place in places:
                 cluster.pause(place)
-            time.sleep(rng.uniform(0.1, 3))  # the length of the pause is the fault; nothing is waited for
+            time.sleep(rng.uniform(0.1, 3))  # the pause is the fault itself, not a wait for a condition
             for place in places:
                 cluster.resume(place)
         else:

@@ -1,7 +1,7 @@
 """Divergence and bad values in real processes: the majority wins, the minority is repaired, and no node halts.
 
-The bugs are injected from outside: a node's process changes a command's function before it starts. The product has no
-hook for this, and the fast path leaves INCRBYFLOAT to its function.
+The bugs are injected by patching a command's function in the node's process before it starts, because the product has
+no hook for this. INCRBYFLOAT is used because the fast path does not bypass its function.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def test_a_diverged_replica_is_repaired_under_writes_and_keeps_its_old_snapshot(
         assert set(map(int, call(cluster, place, "SMEMBERS", "written"))) >= set(acknowledged)
 
 
-def test_two_voters_that_differ_say_so_and_serve_until_an_operator_chooses(make_cluster):
+def test_two_diverged_voters_report_a_conflict_and_serve_until_an_operator_chooses(make_cluster):
     cluster = start(make_cluster, 2, [0])
     call(cluster, 0, "INCRBYFLOAT", "poisoned", 1)
     verify_until(cluster, lambda: all(metric(cluster, one, "digest_conflict") for one in (0, 1)), "both see it")
@@ -125,8 +125,8 @@ def test_a_bad_value_is_reported_by_key_and_snapshots_resume_once_it_is_deleted(
     wait_until(lambda: call(cluster, 0, "SAVE") == "OK", "a snapshot is written")
 
 
-def test_replicas_that_agree_are_left_alone_whatever_their_past(make_cluster):
-    """Expiry, random draws, every type and the state besides the keys; one replica is loaded from its snapshot."""
+def test_matching_replicas_are_not_repaired_regardless_of_history(make_cluster):
+    """Covers expiry, random choices, every value type and non-key state, with one replica restored from a snapshot."""
     cluster = make_cluster()
     leader, restarted = cluster.leader(), cluster.follower()
     with cluster.connect(leader) as connection, cluster.connect(leader) as watcher:

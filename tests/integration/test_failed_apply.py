@@ -1,4 +1,4 @@
-"""A bug in a command, with real processes: the cluster keeps serving, agrees, and loses no acknowledged write."""
+"""With a bug in a command, a real cluster keeps serving, stays consistent and loses no acknowledged write."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def client(cluster, place):
 
 
 def around(db, key, *, atomic=False):
-    """The replies to the buggy command between two increments of ``n``."""
+    """Run the buggy command between two increments of ``n``, and return the three replies."""
     return db.pipeline(transaction=atomic).incr("n").incrbyfloat(key, 1).incr("n").execute(raise_on_error=False)
 
 
@@ -55,7 +55,7 @@ def http_status(cluster, place, path):
             return error.code
 
 
-def test_a_command_that_fails_everywhere_gets_an_error_and_everything_else_goes_on(buggy):
+def test_command_that_fails_on_all_replicas_gets_an_error_and_the_rest_continue(buggy):
     cluster = buggy()
     leader, count = cluster.leader(), 0
     for place, when, how in zip((leader, (leader + 1) % 3, leader), WHEN, ("raise", "raise", "memory"), strict=True):
@@ -66,7 +66,7 @@ def test_a_command_that_fails_everywhere_gets_an_error_and_everything_else_goes_
         assert is_internal(error)
         assert db.mget(key, f"{key}:copy") == [None, None]
 
-    # Three aborts of one command put all its calls in quarantine, until the time is over or an operator ends it.
+    # Three aborts quarantine all calls of the command, until the quarantine expires or an operator clears it.
     with pytest.raises(redis.ResponseError, match=r"internal error.*RAFT\.QUARANTINE"):
         db.incrbyfloat("harmless", 1)
     assert any(b"any arguments" in row for row in db.execute_command("RAFT.QUARANTINE", "LIST"))
@@ -89,7 +89,7 @@ def test_a_command_that_fails_everywhere_gets_an_error_and_everything_else_goes_
     assert cluster.wait_converged() == digest
 
 
-def test_waiting_clients_subscribers_and_watchers_see_nothing_of_an_aborted_transaction(buggy):
+def test_blocked_clients_subscribers_and_watchers_see_nothing_of_an_aborted_transaction(buggy):
     cluster = buggy()
     leader = cluster.leader()
     db, other = client(cluster, leader), client(cluster, (leader + 1) % 3)
@@ -118,7 +118,7 @@ def test_waiting_clients_subscribers_and_watchers_see_nothing_of_an_aborted_tran
     assert [row[1][0][1] for row in changes] == [b"jobs:done"]
 
 
-def test_a_command_that_fails_on_one_replica_stands_and_that_replica_is_repaired(buggy):
+def test_command_that_fails_on_one_replica_is_kept_and_the_replica_is_repaired(buggy):
     cluster = buggy(broken=(0,))
     db = client(cluster, 1)
     for number, when in enumerate(WHEN):
@@ -137,7 +137,7 @@ def transfer(cluster, node_id):
     return cluster.members[cluster.leader()].node_id == node_id
 
 
-def test_an_entry_that_gets_every_process_killed_is_aborted(buggy):
+def test_entry_that_kills_every_process_is_aborted(buggy):
     cluster = buggy()
     db = client(cluster, cluster.leader())
     db.set("before", "acknowledged")
@@ -156,7 +156,7 @@ def test_an_entry_that_gets_every_process_killed_is_aborted(buggy):
     cluster.wait_converged()
 
 
-def test_with_a_voter_down_one_command_aborts_the_entry(buggy, tmp_path):
+def test_raft_abort_skips_the_entry_while_a_voter_is_down(buggy, tmp_path):
     cluster = buggy()
     leader = cluster.leader()
     away, other = (leader + 1) % 3, (leader + 2) % 3
@@ -206,7 +206,7 @@ def test_archives_and_stopped_nodes_honour_an_abort(buggy, tmp_path):
     for snapshot in (data / "snapshots").iterdir():
         snapshot.unlink()
 
-    # This process has no bug, so only the record keeps it from applying the command.
+    # This process does not have the bug, so only the abort record stops it from applying the command.
     assert load_point(str(data)).machine.digest()[0] == of_archive(str(archive)).machine.digest()[0] == digest
     between = of_archive(str(archive), Target(index=failed)).databases[0]
     assert (int(between.get(b"n")), between.get(b"bug:during:raise")) == (2, None)

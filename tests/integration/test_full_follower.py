@@ -1,7 +1,7 @@
-"""A follower whose disk, or quota, has no room for the snapshot that it needs: it says so, keeps what it had, and takes it later.
+"""A follower with no disk space or quota for a snapshot raises an alarm, keeps its state, and installs it later.
 
-Failure classes: a snapshot sent again and again without end, an alarm that comes and goes, a state or a log that the
-transfer spoilt, a node that ends because of a file that can wait.
+Failure classes covered: a snapshot resent endlessly, a flapping alarm, state or log corrupted by the transfer, and a
+node that exits over a file that could wait.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ SIZES = {
     "disk_low_bytes": MIB // 4, "disk_high_bytes": MIB // 2,
 }  # fmt: skip
 SNAPSHOT_BYTES = 8 * MIB
-"""At least: random bytes, which do not compress."""
+"""The minimum snapshot size. The data is random, so it does not compress."""
 ROOM_BYTES = 3 * MIB
-"""Its log's next segment fits; the snapshot does not, with the reserve and what a short log may free either."""
+"""Enough space for the next log segment, but not for the snapshot, even with the reserve and a compacted log."""
 
 REFUSED = "the leader's snapshot cannot be taken, and will be tried again"
 
 
 @pytest.fixture
 def behind(make_cluster, load_on):
-    """``behind()``: (cluster under load, its load, a follower that is down and needs a snapshot)."""
+    """A factory that returns a cluster under load, the load, and a stopped follower that needs a snapshot."""
 
     def make() -> tuple[Any, Any, int]:
         cluster = make_cluster(**SIZES)
@@ -59,7 +59,7 @@ def behind(make_cluster, load_on):
 
 
 def tidy(cluster: Any, place: int) -> None:
-    """Until the node has nothing that its next start would write, or delete, and so make room."""
+    """Compact the node until a restart would neither write nor delete files, so that its free space is stable."""
     data = cluster.members[place].data
 
     def is_tidy() -> bool:
@@ -86,14 +86,14 @@ def alarms(cluster: Any, place: int) -> list[list[bytes]]:
 
 
 def wait_alarmed(cluster: Any, place: int) -> str:
-    """Until the others know that this follower is full; what they say of it."""
+    """Wait until the leader sees this follower's NOSPACE alarm, and return the alarm list as text."""
     leader, node = cluster.leader(), cluster.members[place].node_id
     wait_until(lambda: info(cluster, leader)["disk_alarms"] == f"{node}:NOSPACE", "the alarm of the follower")
     return str(alarms(cluster, leader))
 
 
 def assert_only_growth_is_refused(cluster: Any, place: int) -> None:
-    """The follower answers from what it has; the others read and delete."""
+    """Assert that the follower serves local reads, and that the cluster allows reads and deletes but not growth."""
     assert read_local(cluster, place) == b"old"
     assert cluster.processes[place].poll() is None, log_of(cluster, place)
     with cluster.connect(cluster.leader()) as client:
@@ -108,7 +108,7 @@ def parts(cluster: Any, place: int) -> list[str]:
 
 
 def assert_taken(cluster: Any, load: Any, place: int) -> None:
-    """The follower gets it, the alarm goes, and nothing that was acknowledged is lost."""
+    """Assert that the follower installs the snapshot, the alarm clears, and no acknowledged write is lost."""
     leader = cluster.leader()
     taken = "the leader's snapshot was taken"
     wait_until(lambda: taken in log_of(cluster, place).rpartition(REFUSED)[2], "the snapshot is taken", 60.0)
@@ -136,14 +136,14 @@ def test_a_full_disk_at_a_follower_that_needs_a_snapshot(small_disk, behind):
     assert said.count("bytes are needed") == 1
     wait_until(lambda: REFUSED in log_of(cluster, place), "it says why")
     assert_only_growth_is_refused(cluster, place)
-    assert parts(cluster, place) == [], "what has no room is not begun"
+    assert parts(cluster, place) == [], "a transfer that cannot fit must not start"
     ballast.unlink()
     assert_taken(cluster, load, place)
 
 
 @pytest.mark.soak
-def test_a_quota_that_ends_in_the_middle_of_a_snapshot(behind, tmp_path):
-    """The free space of the file system says nothing of it; and the log is as short of space as the snapshot."""
+def test_quota_exhausted_in_the_middle_of_a_snapshot(behind, tmp_path):
+    """A quota does not show in the file system's free space, and it limits the log as well as the snapshot."""
     cluster, load, place = behind()
     data = cluster.members[place].data
     disk = FailingDisk(tmp_path / "orders", data)

@@ -1,4 +1,6 @@
-"""Data directories that 412f4ba left halted by a request start and serve, with every acknowledged write."""
+"""Nodes that release 412f4ba left halted by a request start and serve after an upgrade, with every
+acknowledged write.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,7 @@ def stream_counter(cluster, _releases):
 
 
 def huge_number(cluster, releases):
-    """The two writes are concurrent, because n3 is never up with the others between them."""
+    """The two writes are concurrent, because n3 never runs at the same time as its peers between them."""
     for place in PLACES:
         wait_until(lambda place=place: eventual(cluster, place, "GET", "kept") == b"1", "the eventual write")
     cluster.stop(2)
@@ -112,7 +114,7 @@ def serves(cluster, place):
 
 @pytest.mark.soak
 def test_a_write_of_the_old_release_that_fails_after_the_upgrade_is_not_aborted_automatically(make_cluster, releases):
-    """The old release kept no record of what it has applied, so any entry of its log may have been acknowledged."""
+    """The old release did not record its applied index, so any entry in its log may have been acknowledged."""
     cluster = releases.found(make_cluster(start=False), SECOND)
     assert client(cluster, 0).incrbyfloat("bug:before:raise", 1) == 1
     cluster.wait_converged()
@@ -129,7 +131,7 @@ def test_a_write_of_the_old_release_that_fails_after_the_upgrade_is_not_aborted_
 
     wait_until(waits_for_the_operator, "all replicas report the failure")
     index = int(cluster.status(0)["failed_index"])
-    cluster.stop(0)  # from here on, the runbook
+    cluster.stop(0)  # the remaining steps follow the runbook
     releases.start(cluster, 0, SECOND)
     wait_until(lambda: cluster.applied(0) >= index, "the old release has applied the entry")
     assert client(cluster, 0).save()

@@ -1,4 +1,4 @@
-"""Data directories that 412f4ba left halted on a digest mismatch start, serve, and are repaired by their majority."""
+"""Nodes that release 412f4ba left halted on a digest mismatch start, serve, and are repaired from the majority."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def change_snapshot(data: Path) -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("leader", [0, 1], ids=["leader", "follower"])
 def test_halted_nodes_serve_again_with_every_acknowledged_write(make_cluster, releases, leader):
-    """n1 has diverged. As the leader it halts the two good nodes; as a follower, itself."""
+    """n1 has diverged. As the leader it makes the two healthy nodes halt; as a follower it halts itself."""
     cluster = releases.found(make_cluster(start=False, digest_interval=2), SECOND)
     cluster.may_diverge = True
     keys = [f"key:{number}" for number in range(20)]

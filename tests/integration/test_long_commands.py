@@ -1,4 +1,4 @@
-"""Commands that keep a node busy for longer than an election timeout: nobody loses its office over them, but a node that hangs does."""
+"""Commands that run longer than an election timeout do not trigger an election, but a hung leader is replaced."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 from tests.integration.wire import OK, QUEUED, Wire, resp
 
 PATIENT = {"request_timeout_ms": 60_000}
-"""Answers for a busy machine."""
+"""A request timeout long enough for a busy machine."""
 LARGE = 200_000
-"""Elements: a second of work or more."""
+"""A number of elements that takes a second or more to process."""
 BATCH = 20_000
 HANGS = """
 import time
@@ -28,13 +28,13 @@ def connect(cluster, place):
 
 
 def offices(cluster):
-    """As each node sees it, once it has time to say so."""
+    """Return each node's term, leader and leader change count, waiting for busy nodes to reply."""
     fields = ("term", "leader", "leader_changes")
     return [cluster.wait_until(lambda place=place: cluster.status(place, *fields), "an answer") for place in range(3)]
 
 
 def transaction(client, count):
-    """MULTI, ``count`` writes, EXEC; the last replies."""
+    """Run a transaction of ``count`` writes and check its replies."""
     sender = threading.Thread(
         target=client.send,
         args=(
@@ -51,7 +51,7 @@ def transaction(client, count):
 
 
 @pytest.mark.parametrize("count", [LARGE, pytest.param(1_000_000, marks=pytest.mark.soak)])
-def test_a_large_transaction_costs_nobody_its_office(make_cluster, count):
+def test_large_transaction_triggers_no_election(make_cluster, count):
     cluster = make_cluster(**PATIENT)
     leader, follower = cluster.leader(), cluster.follower()
     before = offices(cluster)
@@ -62,7 +62,7 @@ def test_a_large_transaction_costs_nobody_its_office(make_cluster, count):
     assert offices(cluster) == before
 
 
-def test_no_other_long_command_does(make_cluster):
+def test_other_long_commands_trigger_no_election(make_cluster):
     cluster = make_cluster(**PATIENT)
     with connect(cluster, cluster.leader()) as client:
         for at in range(0, LARGE, BATCH):

@@ -1,4 +1,4 @@
-"""MIGRATE answers as a Redis does, and never removes what has not arrived."""
+"""MIGRATE replies as Redis does, and never deletes a key that may not have reached the target."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CASES = (
 )  # fmt: skip
 
 
-def test_beside_redis(shared_cluster, tmp_path):
+def test_migrate_matches_redis(shared_cluster, tmp_path):
     def outcome(port, case):
         with Wire(port) as source, Wire(target_port) as target:
             for words in ("FLUSHALL", "SET a 1 EX 1000", "RPUSH l x y", "SET taken new"):
@@ -38,7 +38,7 @@ def test_beside_redis(shared_cluster, tmp_path):
 
 @contextmanager
 def migrating(source):
-    """The socket of a target that has got the key k, and has not answered yet."""
+    """Yield the socket of a fake target that has received the key k and has not yet replied."""
     with socket.create_server(("127.0.0.1", *free_ports(1))) as server:
         source.do("SET", "k", 1)
         source.send(resp("MIGRATE", *server.getsockname(), "k", 0, 60_000))
@@ -51,7 +51,7 @@ def migrating(source):
 
 
 @pytest.mark.parametrize("trouble", ["changed", "hangs up", "nonsense"])
-def test_what_may_not_have_arrived_stays(shared_cluster, trouble):
+def test_key_is_kept_unless_it_definitely_arrived(shared_cluster, trouble):
     with Wire(shared_cluster.ports[0]) as source, Wire(shared_cluster.ports[0]) as other:
         with migrating(source) as target:
             if trouble == "changed":
@@ -61,7 +61,7 @@ def test_what_may_not_have_arrived_stays(shared_cluster, trouble):
         assert source.do("EXISTS", "k") == ("integer", 1)
 
 
-def test_after_the_copy_no_error_says_that_nothing_was_done(cluster):
+def test_error_after_the_copy_is_not_reported_as_definite(cluster):
     with Wire(cluster.ports[0]) as source, Wire(cluster.ports[0]) as other:
         with migrating(source) as target:
             cluster.kill(1, 2)
@@ -70,7 +70,7 @@ def test_after_the_copy_no_error_says_that_nothing_was_done(cluster):
         assert source.read()[1].startswith("IOERR the keys were copied")
 
 
-def test_its_password_is_not_shown(shared_cluster):
+def test_monitor_redacts_the_migrate_password(shared_cluster):
     with Wire(shared_cluster.ports[0]) as monitor, Wire(shared_cluster.ports[0]) as client:
         monitor.do("MONITOR")
         client.do("MIGRATE", "127.0.0.1", shared_cluster.ports[0], "auth", 0, 1, "AUTH2", "ada", "secret", "COPY")

@@ -1,6 +1,6 @@
-"""Random logs give the same replies and the same state here as in the release whose entries they are.
+"""Random logs from an older release replay with the same replies and state as they had in that release.
 
-This fails when a change to a command is not limited to a new cluster version.
+This fails if a change to a command's behaviour is not gated on a new cluster version.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ CALL = b"return redis.pcall(unpack(ARGV))"
 
 
 def log_of(release, group, seed, length):
-    """[(commands, entry)]. Under the second release, some commands are called by a script."""
+    """Generate a log as (commands, entry) pairs. For the second release, some commands are called from a script."""
     rng = Random(f"{release}/{group.name}/{seed}")
     released = json.loads((HERE / "commands.json").read_text(encoding="utf-8"))
     known = {*released[FIRST], *released[release]}
@@ -50,7 +50,7 @@ def log_of(release, group, seed, length):
         if command is not None and command.subcommands:
             command = command.subcommands.get(b"".join(argv[1:2]).upper())
         if command is None or command.full_name not in known:
-            continue  # the release refused it before the log
+            continue  # that release rejected the command before logging it
         commands = [[b"EVAL", CALL, b"0", *argv] if release == SECOND and rng.random() < 0.2 else argv]
         body = encode_group(Group(rng.choice((PLAIN, TXN)), 0, 1, encode_commands(commands)))
         log.append((commands, header(STAMP_MS + 100 * number, SUPPORTS[release]) + body))

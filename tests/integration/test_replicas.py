@@ -1,4 +1,4 @@
-"""A real Redis copies a node and follows it; redis-cli saves what it would get."""
+"""A real Redis replicates from a node, and redis-cli can dump the node as an RDB file."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ WITHIN_S = 60
 
 
 def pending(client: redis.Redis) -> list[dict]:
-    """What a node says of the Redis servers that copy it."""
+    """Return the node's INFO entries for its Redis replicas."""
     found = client.info("replication")
     return [found[f"redis_replica{at}"] for at in range(found["redis_replicas"])]
 
 
 def caught_up(client: redis.Redis) -> bool:
-    client.exists("any")  # a read waits until all that was acknowledged is applied at this node
+    client.exists("any")  # a read waits until this node has applied every acknowledged write
     replicas = pending(client)
     return bool(replicas) and all(
         one["state"] == "online" and one["pending_keys"] == 0 and one["offset"] == one["taken"] for one in replicas
@@ -42,7 +42,7 @@ def following(folder, port):
 
 
 @pytest.mark.parametrize("place", ["leader", "follower"])
-def test_a_redis_copies_a_node_and_follows_it(shared_cluster, tmp_path, wait_until, place):
+def test_redis_replica_syncs_and_streams_from_a_node(shared_cluster, tmp_path, wait_until, place):
     rng, now_ms = Random(7), time.time_ns() // 1_000_000
     number = shared_cluster.leader() if place == "leader" else shared_cluster.follower()
     node = redis.Redis(port=shared_cluster.ports[number])
@@ -53,7 +53,7 @@ def test_a_redis_copies_a_node_and_follows_it(shared_cluster, tmp_path, wait_unt
         assert len(ours) > 100
         assert not differences(ours, contents_of_redis(copy))
         assert copy.info("replication")["master_link_status"] == "up"
-        # Everything that changes: values of all types, deadlines, whole databases.
+        # Cover every kind of change: values of all types, expiry times and whole databases.
         fill(node, random_commands(rng, now_ms))
         for command in (
             "RENAME counter other", "SET counter 1 EX 500", "PERSIST counter", "SPOP set 2", "SWAPDB 0 3", "COPY list copied",
@@ -80,7 +80,7 @@ def test_a_redis_copies_a_node_and_follows_it(shared_cluster, tmp_path, wait_unt
     node.close()
 
 
-def test_it_copies_anew_when_the_node_was_killed(make_cluster, tmp_path, wait_until):
+def test_redis_replica_resyncs_after_the_node_is_killed(make_cluster, tmp_path, wait_until):
     cluster = make_cluster(nodes=1)
     node = redis.Redis(port=cluster.ports[0])
     node.set("a", 1)
@@ -91,13 +91,13 @@ def test_it_copies_anew_when_the_node_was_killed(make_cluster, tmp_path, wait_un
         cluster.wait_ready()
         node.mset({"a": 2, "b": 3})
         wait_until(lambda: copy.mget("a", "b") == [b"2", b"3"], "the second copy", WITHIN_S)
-        # Who moves to the copy ends the replication there, and writes.
+        # Cut over to the replica: stop replication there, then write to it.
         copy.execute_command("REPLICAOF", "NO", "ONE")
         assert copy.incr("a") == 3
     node.close()
 
 
-def test_values_larger_than_a_client_may_leave_unread(make_cluster, tmp_path, wait_until):
+def test_values_above_the_output_buffer_limit_are_replicated(make_cluster, tmp_path, wait_until):
     cluster = make_cluster(nodes=1, client_output_buffer_limit="5mb")
     node = redis.Redis(port=cluster.ports[0])
     node.set("before", b"x" * 30_000_000)
@@ -134,7 +134,7 @@ def test_redis_cli_saves_a_file_that_redis_loads(shared_cluster, tmp_path, way):
     node.close()
 
 
-def test_sync_still_syncs_the_log_for_everybody_else(shared_cluster):
+def test_sync_from_a_normal_client_fsyncs_the_log(shared_cluster):
     node = redis.Redis(port=shared_cluster.ports[0])
     node.set("k", "v")
     assert node.execute_command("SYNC") > 0

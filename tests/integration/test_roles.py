@@ -1,7 +1,7 @@
-"""Every command, by every role, on every way into a cluster.
+"""Checks every command for every role, through every way of submitting a command.
 
-The table is written out, and not derived from the declarations: a new command fails here until somebody has decided who may
-run it.
+The table is written by hand rather than derived from the declarations, so a new command fails this test until its
+required role has been decided.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ LEAST_ROLE = {
         raft.abort raft.quarantine|clear raft.repair raft.verify
     """,
 }
-"""Who may run a command, and so may all roles below it here."""
+"""The least privileged role that may run each command. Roles listed later may run it too."""
 ROLES = list(LEAST_ROLE)
 TOKEN = "7" * 64
 COMMANDS = [one for one in with_subcommands(all_commands()) if not is_container(one)]
@@ -96,7 +96,7 @@ DISTURBING = {
     "raft.snapshot",
     "raft.backup|begin",
 }
-"""Sent only by those who may not run them, and into transactions that are discarded."""
+"""Commands with side effects. They are sent only by roles that may not run them, or in discarded transactions."""
 CALL = "return redis.call(unpack(ARGV))"
 
 
@@ -105,7 +105,7 @@ def may(role, command):
 
 
 def words_of(command):
-    """As few as it takes, and none a number: nothing waits, and nothing connects."""
+    """Return the command with the fewest arguments, none of them numeric, so that it neither blocks nor connects."""
     name = command.full_name.split()
     if command.name == "RUN":
         return [*name, "x", "x", "x", "PING"]
@@ -144,7 +144,7 @@ def together(connection, rows):
     return [connection.read() for _ in rows]
 
 
-# ---------------------------------------------------------------- the ways: from commands to their replies
+# ---------------------------------------------------------------- ways to submit commands and collect the replies
 def one_by_one(connection, rows):
     return [connection.call(*words) for words in rows]
 
@@ -181,7 +181,7 @@ def harmless(role, commands):
     return [one for one in commands if not (one.wire_name in DISTURBING and may(role, one))]
 
 
-def test_strangers_run_no_data_command(cluster):
+def test_unauthenticated_clients_run_no_data_command(cluster):
     with connect(cluster, cluster.follower(), "nobody") as connection:
         for way in (one_by_one, together, inline, behind_a_read, in_transactions):
             check("nobody", DATA, way(connection, list(map(words_of, DATA))))
@@ -219,8 +219,8 @@ def test_server_commands(cluster, role):
     check(role, commands, [alone(["MULTI"], words_of(one)) for one in commands])
 
 
-def test_whatever_a_reader_sends_changes_nothing(cluster):
-    """Judged by the digest, which knows nothing of flags and categories."""
+def test_readonly_user_cannot_change_the_state(cluster):
+    """The check uses the state digest, which is independent of command flags and categories."""
     rows = [argv for group in GROUPS for argv in group.generate(Random(1), 60) if argv[0].upper() != b"SELECT"]
     with cluster.connect(cluster.leader()) as root:
         together(root, [["MULTI"], *[one for one in rows if not isinstance(root.call("ACL", "DRYRUN", "default", *one), ErrorText)], ["EXEC"]])  # fmt: skip

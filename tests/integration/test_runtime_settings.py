@@ -1,6 +1,6 @@
-"""Every setting that CONFIG SET accepts has a check that it changes what a running node does.
+"""Checks that every setting that CONFIG SET accepts takes effect on a running node.
 
-A check is a function that has the setting's name. Limits are checked on connections that were open before the change.
+Each check is a function named after its setting. Limits are checked on connections opened before the change.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.ports import free_layout, free_ports
 MIB = 1 << 20
 MINUTE_MS = 100
 SHORT_MINUTES = f"from raftkv.server.memory import budget\nbudget.MINUTE_MS = {MINUTE_MS}"
-"""Lets LFU counters decay while a test waits."""
+"""A patch that shortens the node's minute, so that LFU counters decay during a test."""
 CHECKS = {}
 
 
@@ -32,7 +32,7 @@ def check(function):
 
 
 class Node:
-    """A connection that changes settings, and changes them back in :meth:`restore`."""
+    """A connection that changes settings and reverts them in :meth:`restore`."""
 
     def __init__(self, cluster, place, stack):
         self.cluster, self.place, self._stack, self._before = cluster, place, stack, {}
@@ -62,14 +62,14 @@ class Node:
         return next(line.partition(":")[2] for line in lines if line.startswith(f"{field}:"))
 
     def fill(self, count, *, ttl_s=None):
-        """Keys of about 1 KB; with ``ttl_s``, each lives a second longer than the one before."""
+        """Write keys of about 1 KB. With ``ttl_s``, each key expires one second later than the previous one."""
         wire = self.connect()
         options = (() if ttl_s is None else ("EX", ttl_s + number) for number in range(count))
         wire.send(b"".join(resp("SET", f"k{number}", "x" * 1000, *more) for number, more in enumerate(options)))
         assert {wire.read() for _ in range(count)} == {OK}
 
     def used_memory(self):
-        """What counts against maxmemory, once it has been measured."""
+        """Return the memory counted against maxmemory, once it has been measured."""
         self.set(maxmemory="1gb")
 
         def measured():
@@ -141,7 +141,9 @@ def cluster_masters(node):
 
 @check
 def request_timeout_ms(node):
-    """The nodes start with an hour, so a part that keeps the old value never answers, or names another cause."""
+    """The nodes start with a one-hour timeout, so a component that keeps the old value hangs or reports
+    another cause.
+    """
     cluster = node.fixture("make_cluster")(request_timeout_ms=3_600_000)
     leader = node.of(cluster, cluster.leader())
     follower, third = (node.of(cluster, place) for place in range(3) if place != leader.place)
@@ -195,7 +197,7 @@ def client_query_buffer_limit(node):
 
 
 def closed_as_slow_reader(node, client, cause):
-    """``cause`` makes replies or messages for ``client``, which reads none. They stay far below the default limits."""
+    """Check that ``client`` is disconnected when ``cause`` sends it unread output far below the default limits."""
     identity = client.do("CLIENT", "ID")[1]
     cause()
     wait_until(lambda: not node.do("CLIENT", "LIST", "ID", identity)[1], "the client is disconnected", 10)
@@ -259,7 +261,7 @@ def analytics(node):
 
 @check
 def loglevel(node):
-    """CONFIG SET is audited, at the level info."""
+    """Uses CONFIG SET's audit line, which is logged at level info."""
     node.set(loglevel="warning")
     node.set(slowlog_max_len=1001)
     node.set(loglevel="info")
@@ -309,7 +311,7 @@ def idempotency_max_bytes(node):
 
 @check
 def idempotency_window_s(node):
-    """Keys make room for new ones when their window is over."""
+    """Idempotency keys can be evicted for new ones once their window has passed."""
     jump(node, 601)
     node.set(idempotency_max_bytes=1024, idempotency_window_s=60)
     assert [write_once(node, f"window{number}") for number in range(20)][-1] == 503
@@ -338,7 +340,7 @@ def maxmemory_policy(node):
 
 @check
 def maxmemory_samples(node):
-    """One sample evicts at random. With many, hardly any of the keys that expire first is left."""
+    """With one sample, eviction is random. With many, almost none of the keys that expire soonest survive."""
     left = {}
     for samples in (1, 64):
         node.set(maxmemory="1gb", maxmemory_policy="noeviction")
@@ -393,7 +395,7 @@ def wait_for_alarm(node, *, standing):
 
 @check
 def disk_low_bytes(node):
-    """The node starts with a disk_high_bytes that is never reached, so the alarm ends only if that changes too."""
+    """The node starts with an unreachable disk_high_bytes, so the alarm clears only if that setting changes too."""
     node.set(disk_low_bytes="1024gb")
     wait_for_alarm(node, standing=True)
     node.set(disk_low_bytes=0, disk_high_bytes=0)
@@ -405,7 +407,7 @@ CHECKS["disk_high_bytes"] = disk_low_bytes
 
 @check
 def disk_slow_ms(node):
-    """The syncs take a fifth of the default."""
+    """The injected fsync delay is a fifth of the default threshold."""
     node.set(disk_slow_ms=10)
     before = int(node.info("disk_slow_syncs"))
     node.disk.does("slow-sync 0.02")

@@ -77,7 +77,7 @@ PLAUSIBLE = {
     "type": ["pubsub", "normal", "map", "verbatim"],
     "value": ["yes", "no", "1mb", "moved", "all", "KEA", "allkeys-lfu", "50%", 1, 100],
 }
-"""By the name of an argument: values that get past its validation."""
+"""Values that pass validation, by argument name."""
 SETUPS = [
     [("HELLO", 3)],
     [("MULTI",)],
@@ -94,11 +94,11 @@ SETUPS = [
 DATA = [("SET", "k", "v"), ("GET", "k"), ("BLPOP", "q", "0.001"), ("EVAL", "return 1", 0), ("EXEC",), ("RESET",)]
 END = b"end of the sequence"
 QUIET_S = 0.05
-"""A sequence that is silent for so long is taken to be blocked, and its connection is closed under it."""
+"""A sequence with no reply for this long is treated as blocked, and its connection is closed."""
 
 
 class Generator:
-    """``other`` is the member whose ports MIGRATE and RAFT.ADD get."""
+    """Generates random command sequences. MIGRATE and RAFT.ADD get only the ports of the member ``other``."""
 
     def __init__(self, seed, other):
         self._rng, self._other = Random(seed), other
@@ -161,7 +161,7 @@ class Generator:
 
 
 def send(port, commands, *, half_close):
-    """All replies, as far as they come without a pause."""
+    """Send the commands and return the replies that arrive before the first pause."""
     replies = b""
     with socket.create_connection(("127.0.0.1", port), 30) as connection, suppress(TimeoutError, ConnectionError):
         connection.sendall(b"".join(resp(*words) for words in (*commands, ("RESET",), ("ECHO", END))))
@@ -174,7 +174,7 @@ def send(port, commands, *, half_close):
 
 
 def repair(port, settings):
-    """Undo what would keep later sequences from running."""
+    """Undo any changes that would keep later sequences from running."""
 
     def done():
         with suppress(ConnectionError), Wire(port) as admin:

@@ -1,7 +1,7 @@
-"""Disks that are slow and not broken: one of them costs its leader the office, all of them cost time and nothing else.
+"""Slow but working disks: a leader with the only slow disk steps down, and all disks being slow only adds latency.
 
-Failure classes: a leader that keeps its office and stops everybody, leadership that goes to and fro, an election that
-no slow disk can win, an acknowledged write that goes with the leader.
+Failure classes covered: a slow leader that stalls the cluster, flapping leadership, an election that no slow node can
+win, and an acknowledged write that is lost with the leader.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.integration.judging import describe, judge
 
 @pytest.fixture
 def slowable(make_cluster, load_on, tmp_path):
-    """``slowable(places)``: (cluster under load, what the disk does that these nodes have, the load)."""
+    """A factory that returns a cluster under load, the control for its first ``places`` nodes' disks, and the load."""
 
     def make(places: int) -> tuple[Any, FailingDisk, Any]:
         cluster = make_cluster(start=False, election_timeout_ms=1500, heartbeat_ms=100)
@@ -36,7 +36,7 @@ def slowable(make_cluster, load_on, tmp_path):
 
 
 def who_leads(cluster: Any, place: int) -> tuple[str, str]:
-    """(node, term) as this node knows it; waits until it knows."""
+    """Return the leader and term that this node sees, waiting until it knows a leader."""
 
     def known() -> tuple[str, str] | None:
         status = cluster.status(place) or {}
@@ -45,8 +45,8 @@ def who_leads(cluster: Any, place: int) -> tuple[str, str]:
     return wait_until(known, "a leader is known", 60.0)
 
 
-def test_a_leader_whose_syncs_take_longer_than_the_bound_hands_over_once(slowable):
-    """Each sync of one node takes 3 s, disk_stall_ms is 2000."""
+def test_leader_with_a_stalled_disk_transfers_leadership_once(slowable):
+    """Each fsync on one node takes 3 s, and disk_stall_ms is 2000."""
     cluster, disk, load = slowable(1)
     node = cluster.members[0].node_id
     with cluster.connect(cluster.leader()) as client:
@@ -64,12 +64,12 @@ def test_a_leader_whose_syncs_take_longer_than_the_bound_hands_over_once(slowabl
         60.0,
     )
     load.wait_acknowledged(100, 60.0)
-    assert who_leads(cluster, 1) == after, "it disturbs nobody"
+    assert who_leads(cluster, 1) == after, "the slow node must not disrupt the new leader"
     disk.works()
     print(describe(judge(cluster, load)))
 
 
-def test_nobody_loses_office_because_all_disks_are_slow(slowable):
+def test_uniformly_slow_disks_cause_no_leader_change(slowable):
     """Each sync takes half a second."""
     cluster, disk, load = slowable(3)
     place = cluster.leader()

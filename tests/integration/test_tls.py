@@ -1,4 +1,4 @@
-"""A cluster with TLS on all ports, whose clients need a certificate, used as people use it."""
+"""End-to-end tests of a cluster with TLS on all ports and mandatory client certificates."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def authority(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def ada(authority):
-    """The options of a client."""
+    """The TLS options of a client named ada."""
     certificate, key = authority.issue("ada", usages=CLIENT)
     return {"cacert": authority.file, "cert": certificate, "key": key}
 
@@ -111,7 +111,7 @@ def test_redis_cli_and_redis_py(secured, client, ada):
         assert listener.get_message(timeout=30)["data"] == b"hi"
 
 
-def test_our_clients_and_their_changes(secured):
+def test_raftkv_clients_and_watches_over_tls(secured):
     with RaftKV(secured.addresses, **tls.arguments()) as db, db.changes("k") as changes:
         db.set("k", "1")
         assert next(changes).value == b"1"
@@ -124,7 +124,7 @@ def test_our_clients_and_their_changes(secured):
     assert asyncio.run(with_a_context()) == b"2"
 
 
-def test_each_mistake_of_a_client_is_named_without_waiting_for_its_deadline(secured, authority, tmp_path):
+def test_client_tls_errors_are_explained_without_waiting_for_the_deadline(secured, authority, tmp_path):
     good, other = tls.arguments(), Authority(tmp_path)
 
     def showing(files):
@@ -170,14 +170,14 @@ def test_a_certificate_logs_its_user_in(secured, client, authority):
             assert again.ask("ACL", "WHOAMI") == b"default"
 
 
-def test_one_node_with_the_wrong_name_is_passed_over(secured):
+def test_client_skips_a_node_with_the_wrong_name(secured):
     with RaftKV([f"localhost:{secured.ports[0]}", secured.addresses[1]], **tls.arguments()) as db:
         assert db.set("k", "v")
 
 
 @pytest.mark.parametrize("notifies", [False, True])
 @pytest.mark.parametrize("at_once", [False, True])
-def test_who_closes_their_half_gets_their_replies(secured, notifies, at_once):
+def test_half_closed_client_gets_its_replies(secured, notifies, at_once):
     with socket.create_connection((HOST, secured.ports[0]), 30) as raw:
         far = Far(tls.context(), lambda data: raw.sendall(data) or raw.recv(1 << 16))
         if not at_once:
@@ -189,7 +189,7 @@ def test_who_closes_their_half_gets_their_replies(secured, notifies, at_once):
         assert far.decrypt(b"".join(iter(lambda: raw.recv(1 << 16), b""))) == b"+OK\r\n$1\r\n1\r\n"
 
 
-def test_who_has_left_takes_no_element(secured, client):
+def test_disconnected_blocked_client_takes_no_element(secured, client):
     with secured.connect(0) as waiter:
         waiter.send(b"BLPOP jobs 0\r\n")
         wait_until(lambda: client.info("clients")["blocked_clients"], "it waits")
@@ -198,7 +198,7 @@ def test_who_has_left_takes_no_element(secured, client):
         assert client.blpop(["jobs"], 30) == (b"jobs", b"one")
 
 
-def test_connections_that_break_at_any_moment_leave_nothing_behind(secured, client):
+def test_connections_broken_at_any_point_leak_no_sockets(secured, client):
     def sockets():
         return sum(one.is_socket() for one in Path(f"/proc/{secured.pids[0]}/fd").iterdir())
 
@@ -216,7 +216,7 @@ def test_connections_that_break_at_any_moment_leave_nothing_behind(secured, clie
     wait_until(lambda: sockets() <= before + 3, "all are closed")  # a link between the followers may be late
 
 
-def test_who_does_not_read_is_closed(secured, client, authority):
+def test_slow_reader_is_disconnected(secured, client, authority):
     client.set("page", bytes(1 << 19))
     with secured.connect(0) as slow:
 
@@ -262,7 +262,7 @@ def test_mass_insertion_with_the_options_in_the_environment(secured):
     assert said == "errors: 0, replies: 2000\n"
 
 
-def test_http_and_the_probe_of_the_container(shared_cluster, secured):
+def test_http_and_the_container_probe(shared_cluster, secured):
     with closing(HTTPConnection(HOST, secured.http_ports[0])) as connection:
         connection.request("GET", "/health")
         answer = connection.getresponse()
@@ -274,7 +274,7 @@ def test_http_and_the_probe_of_the_container(shared_cluster, secured):
         db.get("k")
 
 
-def test_keys_migrate_to_a_redis_that_then_follows(secured, client, authority, tmp_path):
+def test_migrate_and_replication_to_redis_over_tls(secured, client, authority, tmp_path):
     (port,) = free_ports(1)
     files = {name: str(path) for name, path in node_files(authority, "redis", [HOST]).items()}
     with running(tmp_path, **files, tls_port=str(port), tls_replication="yes") as other:
@@ -289,14 +289,14 @@ def test_keys_migrate_to_a_redis_that_then_follows(secured, client, authority, t
         wait_until(lambda: other.get("later"), "it follows")
 
 
-def test_the_certificate_of_the_manual_is_accepted(tmp_path):
+def test_certificate_from_the_docs_is_accepted(tmp_path):
     manual = (ROOT / "docs" / "tls.md").read_text(encoding="utf-8")
     run("sh", "-ec", re.search(r"openssl req[^`]*", manual)[0], cwd=tmp_path)
     files = {"tls_cert_file": "n1.crt", "tls_key_file": "n1.key", "tls_ca_cert_file": "ca.crt"}
     assert loaded(**{name: tmp_path / file for name, file in files.items()}).port("peers").required
 
 
-def test_the_http_api_wants_the_same_certificates(secured, authority, client):
+def test_http_api_requires_the_same_certificates(secured, authority, client):
     web = Web(int(secured.words[0][1].rpartition(":")[2]))
     client.execute_command("ACL", "SETUSER", "page", "on", "+@all", "~page:*")
     own, value = authority.issue("page", usages=CLIENT), os.urandom(3 << 20)
@@ -311,7 +311,7 @@ def test_the_http_api_wants_the_same_certificates(secured, authority, client):
     assert web("GET /kv/other").refused == (400, "INVALID")
 
 
-def test_what_raftkv_dev_suggests_works(tmp_path, monkeypatch):
+def test_commands_suggested_by_raftkv_dev_work(tmp_path, monkeypatch):
     monkeypatch.setenv("RAFTKV_ADMIN_PASSWORD", "PASSWORD")
     monkeypatch.setenv("RAFTKV_TLS_AUTH_CLIENTS", "yes")
     dev = Dev(
@@ -367,7 +367,7 @@ def test_a_killed_leader_is_replaced_and_catches_up_from_a_snapshot(secured, loa
 
 
 @pytest.mark.soak
-def test_members_change_over_one_by_one_under_load(cluster, authority, load_on):
+def test_rolling_switch_to_tls_under_load(cluster, authority, load_on):
     load = load_on(cluster)
     for mode in ("optional", "yes"):
         for place in range(3):

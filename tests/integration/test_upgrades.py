@@ -1,4 +1,4 @@
-"""Clusters of mixed releases: rolling upgrades and rollbacks, refusals, and data that the releases wrote."""
+"""Mixed-release clusters: rolling upgrades, rollbacks, version gating, and data written by older releases."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ BOTH = pytest.mark.parametrize("release", [FIRST, SECOND])
 
 @pytest.fixture
 def client():
-    """``client(cluster, place)``: redis-py without retries, closed with the test."""
+    """A factory for redis-py clients without retries, which are closed when the test ends."""
     made = []
 
     def connect(cluster, place, protocol=2):
@@ -66,7 +66,7 @@ def cli(cluster, *words):
 
 
 def check_refusals(db, remedy):
-    """Each request that needs version 2 or 3 is refused by itself, and its neighbours are not."""
+    """Assert that each request needing version 2 or 3 is rejected without affecting the rest of its pipeline."""
     pipeline = db.pipeline(transaction=False)
     pipeline.hset("h", "f", "\r\n").setbit("bits", 1, 1).hgetall("h").xadd("s", {"f": 1}).get("none").delete("h")
     replies = pipeline.execute(raise_on_error=False)
@@ -103,7 +103,7 @@ def test_a_rolling_upgrade_under_load_after_a_rollback(make_cluster, releases, l
     judge(cluster, load)
 
 
-def test_the_version_waits_for_a_member_that_is_down_and_never_needs_it_again(make_cluster, client):
+def test_version_rises_only_with_all_members_up_and_then_persists(make_cluster, client):
     cluster = make_cluster(start=False)
     cluster.words[2] = ["--max-cluster-version", "1"]
     cluster.start(2)
@@ -168,7 +168,7 @@ def test_every_step_of_upgrade_and_rollback_under_load(make_cluster, releases, l
 
 
 @pytest.mark.soak
-def test_what_the_first_release_cannot_apply_is_refused_whoever_leads(make_cluster, releases, client):
+def test_commands_unknown_to_the_first_release_are_rejected_under_any_leader(make_cluster, releases, client):
     cluster = releases.found(make_cluster(start=False), FIRST)
     releases.restart(cluster, 0, CURRENT)
     releases.restart(cluster, 1, CURRENT)
@@ -180,7 +180,7 @@ def test_what_the_first_release_cannot_apply_is_refused_whoever_leads(make_clust
 
 
 @pytest.mark.soak
-def test_a_request_that_an_older_follower_forwards_is_refused_alone(make_cluster, releases, client):
+def test_request_forwarded_by_an_older_follower_is_rejected_individually(make_cluster, releases, client):
     cluster = releases.found(make_cluster(start=False), FIRST)
     releases.restart(cluster, 0, CURRENT)
     releases.restart(cluster, 1, SECOND)
@@ -197,7 +197,7 @@ def test_a_request_that_an_older_follower_forwards_is_refused_alone(make_cluster
 @pytest.mark.soak
 @BOTH
 def test_both_lock_scripts_mean_the_same_on_every_replica(make_cluster, releases, client, release):
-    """The releases log the script of redis-py 8.2 alike, but the first answers NOSCRIPT and the second runs it."""
+    """Both releases log redis-py 8.2's script identically, but the first replies NOSCRIPT and the second runs it."""
     cluster = releases.found(make_cluster(start=False), release)
     lead(cluster, 2)
     client(cluster, 2).set("lock", "token", px=HOUR_MS)
@@ -276,7 +276,7 @@ def test_a_rollback_after_the_version_has_risen_harms_no_other_member(make_clust
     cluster.wait_converged()
 
 
-def test_http_requests_and_sessions_go_on_after_a_refusal(tmp_path):
+def test_http_requests_and_sessions_continue_after_a_version_rejection(tmp_path):
     with serving(tmp_path, 1, max_cluster_version=1) as (cluster, [web]), RaftKV(cluster.addresses) as own:
         for answer in (web("POST /json/d", {"value": 1}), web("POST /kv/k", {"value": "v"}, idempotency_key="once")):
             assert answer.problem["definite"] is True
@@ -290,7 +290,7 @@ def test_http_requests_and_sessions_go_on_after_a_refusal(tmp_path):
 
 @pytest.mark.soak
 @BOTH
-def test_the_former_release_restores_a_backup_of_a_held_cluster(make_cluster, releases, client, tmp_path, release):
+def test_previous_release_restores_a_backup_of_a_version_capped_cluster(make_cluster, releases, client, tmp_path, release):
     held, former = make_cluster(1, max_cluster_version=SUPPORTS[release]), make_cluster(1, start=False)
     client(held, 0).set("k", "v")
     assert FORKS.run("backup", "--output", str(tmp_path / "backup"), "-p", str(held.ports[0])).returncode == 0

@@ -1,4 +1,4 @@
-"""Users of real clusters: changes that count everywhere, restarts, partitions, the command line, the audit trail."""
+"""ACL users on real clusters: cluster-wide changes, restarts, partitions, the CLI and the audit log."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def three(tmp_path_factory):
 
 @pytest.fixture
 def at():
-    """Connections that end with the test; each waits until its node listens."""
+    """A factory for connections that wait until their node listens, and are closed when the test ends."""
     with ExitStack() as stack:
 
         def connect(cluster, place, user="", password=TOKEN):
@@ -69,7 +69,7 @@ def has_ended(connection):
     return True
 
 
-def test_a_change_counts_at_every_node_when_it_is_answered(three, root, at):
+def test_change_is_enforced_on_every_node_once_acknowledged(three, root, at):
     add(root, "ada", "+@all ~*")
     hers = [at(three, place, "ada") for place in range(3)]
     for _ in range(5):
@@ -82,7 +82,7 @@ def test_a_change_counts_at_every_node_when_it_is_answered(three, root, at):
     assert at(three, 1).call("AUTH", "ada", TOKEN).startswith("WRONGPASS")
 
 
-def test_changes_at_several_nodes_at_once_all_count(three, root, at):
+def test_concurrent_changes_on_several_nodes_all_apply(three, root, at):
     def grant(place):
         connection = at(three, place, "default", "root")
         for number in range(5):
@@ -100,7 +100,7 @@ def test_changes_at_several_nodes_at_once_all_count(three, root, at):
         ("RAFT.WATCH PREFIX a", "resetkeys"), ("CLIENT TRACKING ON BCAST", "-client"), ("BLPOP absent 0", "resetkeys"),
     ],
 )  # fmt: skip
-def test_what_goes_on_ends_with_the_right_to_it(three, root, at, line, rule):
+def test_ongoing_command_is_disconnected_when_its_permission_is_revoked(three, root, at, line, rule):
     add(root, "bob", "+@all ~a* &n*")
     his, there = at(three, 0, "bob"), at(three, 0, "default", "root")
     his.ask("HELLO", 3)
@@ -113,7 +113,7 @@ def test_what_goes_on_ends_with_the_right_to_it(three, root, at, line, rule):
     assert b"user=bob" not in there.ask("CLIENT", "LIST")
 
 
-def test_a_transaction_is_judged_again_when_it_runs(three, root, at):
+def test_transaction_is_checked_again_at_exec(three, root, at):
     add(root, "cy", "role:readwrite")
     his = at(three, 0, "cy")
     his.ask("MULTI")
@@ -123,7 +123,7 @@ def test_a_transaction_is_judged_again_when_it_runs(three, root, at):
     assert his.call("GET", "late") is None
 
 
-def test_nobody_gets_the_replies_of_another_users_session(three, root, at):
+def test_user_cannot_read_replies_from_another_users_session(three, root, at):
     add(root, "eve", "+@all ~eve:*")
     hers, theirs = at(three, three.follower(), "eve"), root.ask("RAFT.SESSION", "OPEN")
     root.ask("SET", "secret", "42")
@@ -135,13 +135,13 @@ def test_nobody_gets_the_replies_of_another_users_session(three, root, at):
         assert connection.call("RAFT.SESSION", "RUN", own, 1, 0, "INCR", "eve:1") == 1
 
 
-def test_a_refused_request_of_a_session_keeps_its_place_in_a_pipeline(root):
+def test_rejected_session_request_keeps_its_position_in_a_pipeline(root):
     run = ["RAFT.SESSION", "RUN", root.ask("RAFT.SESSION", "OPEN")]
     root.send(encode([*run, 1, 0, "SET", "k", "v"]) + encode([*run, 2, 0, "SET"]) + encode([*run, 3, 0, "GET", "k"]))
     assert [root.read()[:3] for _ in range(3)] == ["OK", "ERR", b"v"]
 
 
-def test_what_follows_a_slow_login_in_its_packet_may_be_large(three, root, at):
+def test_large_command_may_be_pipelined_after_a_slow_login(three, root, at):
     root.ask("ACL", "SETUSER", "dan", "on", ">chosen", "role:readwrite")
     rest = encode(["SET", "large", "v" * 40_000]) + encode(["STRLEN", "large"])
     right, wrong = at(three, 0), at(three, 0)
@@ -155,7 +155,7 @@ def test_what_follows_a_slow_login_in_its_packet_may_be_large(three, root, at):
     assert right.call("GET", "large").startswith("NOAUTH")
 
 
-def test_an_admin_who_is_switched_off_is_not_kept_by_a_change_of_her_own(three, root, at):
+def test_disabled_admin_cannot_stay_through_a_pending_change(three, root, at):
     add(root, "eve", "role:admin")
     hers = at(three, three.leader(), "eve")
     hers.send(encode(["PING"]) + encode(["ACL", "SETUSER", "eve", "on", *[">takes a while"] * 3]))
@@ -167,7 +167,7 @@ def test_an_admin_who_is_switched_off_is_not_kept_by_a_change_of_her_own(three, 
     assert at(three, 0).call("AUTH", "eve", TOKEN).startswith("WRONGPASS")
 
 
-def test_the_connection_that_switches_its_own_user_off_stays(three, root, at):
+def test_connection_that_disables_its_own_user_stays_open(three, root, at):
     add(root, "fay", "role:admin")
     hers, other = (at(three, three.follower(), "fay") for _ in range(2))
     hers.ask("ACL", "SETUSER", "fay", "off")
@@ -175,15 +175,15 @@ def test_the_connection_that_switches_its_own_user_off_stays(three, root, at):
     hers.ask("ACL", "SETUSER", "fay", "on")
 
 
-def test_a_rule_holds_for_the_other_names_of_its_command(three, root, at):
+def test_rule_covers_the_aliases_of_its_command(three, root, at):
     add(root, "gil", "+@all ~* -flushdb -del")
     his = at(three, 0, "gil")
     for words in (["CLEAR"], ["DELETE", "a"], ["MDEL", "a"]):
         assert str(his.call(*words)).startswith("NOPERM")
-    assert "can't run" in his.call("EVAL", "return redis.call('MDEL', 'a')", 0)  # scripts do not know the other two
+    assert "can't run" in his.call("EVAL", "return redis.call('MDEL', 'a')", 0)  # the other two aliases are not available in scripts
 
 
-def test_a_wrong_password_in_a_transaction_is_noted(root):
+def test_wrong_password_in_a_transaction_is_logged(root):
     add(root, "hal", "")
     root.ask("MULTI")
     root.ask("AUTH", "hal", "wrong")
@@ -192,7 +192,7 @@ def test_a_wrong_password_in_a_transaction_is_noted(root):
 
 
 @pytest.mark.parametrize("rules", [["on >hunter2"], ["(~a", ">hunter2", "+get)"], ["(>hunter2"]])
-def test_an_error_shows_no_password_that_stands_within_a_rule(root, rules):
+def test_error_does_not_show_a_password_inside_a_rule(root, rules):
     reply = root.call("ACL", "SETUSER", "ida", *rules)
     assert reply.startswith("ERR")
     assert "hunter2" not in reply
@@ -217,7 +217,7 @@ def test_redis_py_and_our_client(three):
         assert ours.acl_deluser("app") == 1
 
 
-def test_a_file_of_users(three, root, at):
+def test_acl_save_and_load(three, root, at):
     first, before = at(three, 2, "first", "chosen"), root.ask("ACL", "LIST")
     root.ask("ACL", "SAVE")
     add(root, "later", "+@all")
@@ -242,7 +242,7 @@ def test_a_restored_cluster_has_the_users_of_its_backup(three, root, at, make_cl
     assert at(new, 0, "kept").call("SET", "k", "v").startswith("NOPERM")
 
 
-def test_the_command_line_and_the_audit_trail(three, at):
+def test_user_cli_and_audit_log(three, at):
     def raftkv(*words, place=0):
         return FORKS.run(*words, "-p", str(three.ports[place]), "-a", "root")
 
@@ -266,7 +266,7 @@ def test_the_command_line_and_the_audit_trail(three, at):
     assert not any(b"hunter 2" in one.read_bytes() for one in files)
 
 
-def test_a_node_that_was_cut_off_is_named_and_passes_nothing_on_for_a_removed_user(three, root, at):
+def test_partitioned_node_is_reported_and_forwards_nothing_for_a_deleted_user(three, root, at):
     add(root, "gone", "role:readwrite")
     leader, away = three.leader(), three.follower()
     his, there = at(three, away, "gone"), at(three, away, "default", "root")
@@ -287,8 +287,8 @@ def test_a_node_that_was_cut_off_is_named_and_passes_nothing_on_for_a_removed_us
     assert there.ask("GET", "after") is None
 
 
-# ---------------------------------------------------------------- starts
-def test_a_node_that_has_missed_the_first_users_lets_no_stranger_at_the_data(cluster, at):
+# ---------------------------------------------------------------- startup
+def test_node_that_missed_the_first_users_denies_unauthenticated_access_to_data(cluster, at):
     away = cluster.follower()
     cluster.kill(away)
     root = at(cluster, cluster.leader())
@@ -314,14 +314,14 @@ def test_a_node_that_has_missed_the_first_users_lets_no_stranger_at_the_data(clu
 
     root.ask("ACL", "SETUSER", "ada", "on", ">chosen", "role:readonly")
     cluster.kill(0, 1, 2)
-    cluster.start(away)  # alone: it applies nothing of its log
+    cluster.start(away)  # without a quorum it applies none of its log
     hers = at(cluster, away, "ada", "chosen")
     wait_until(lambda: hers.call("PING") == "PONG", "it serves")
     assert hers.call("CONFIG", "GET", "*").startswith("NOPERM")
     assert at(cluster, away).call("CONFIG", "GET", "*").startswith("NOAUTH")
 
 
-def test_a_first_start_with_a_password_and_the_way_back_in(make_cluster, at):
+def test_bootstrap_with_admin_password_and_reset_admin(make_cluster, at):
     cluster = make_cluster(admin_password="first", wait=False)
     assert at(cluster, 0).call("GET", "k").startswith("NOAUTH")
     admins = [at(cluster, place, "admin", "first") for place in range(3)]

@@ -1,4 +1,4 @@
-"""Clusters that serve data over HTTP, and a client that sends just what it is told."""
+"""Starts clusters with the HTTP API enabled, and provides an HTTP client that sends exactly what a test specifies."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ class Answer(NamedTuple):
 
     @property
     def refused(self):
-        """Status and code of an error that says that nothing was done."""
+        """The status and code of an error response, which must be marked definite."""
         assert self.problem["definite"] is True, self.body
         return self.status, self.problem["code"]
 
 
 class Web(NamedTuple):
-    """The API of one node."""
+    """A client for one node's HTTP API."""
 
     port: int
     password: str = ""
@@ -57,7 +57,7 @@ class Web(NamedTuple):
         return closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_S))
 
     def __call__(self, line, body=None, *, over=None, **headers):
-        """``web("POST /kv/a", {"value": "b"}, idempotency_key="c")``; a header that is None is left out."""
+        """Send a request, as in ``web("POST /kv/a", {"value": "b"}, idempotency_key="c")``. None omits a header."""
         headers = {"authorization": f"Bearer {self.password}" if self.password else None} | headers
         sent = {name.replace("_", "-"): value for name, value in headers.items() if value is not None}
         with self.connect() as own:
@@ -66,7 +66,7 @@ class Web(NamedTuple):
             return Answer.of(connection.getresponse())
 
     def send(self, data):
-        """Bytes that no library would send."""
+        """Send raw bytes, for requests that no HTTP library would produce."""
         with socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S) as connection:
             connection.sendall(data)
             with http.client.HTTPResponse(connection) as response:
@@ -76,7 +76,7 @@ class Web(NamedTuple):
 
 @contextmanager
 def serving(directory, nodes, **settings):
-    """A cluster that is ready, and the API of each node."""
+    """Yield a ready cluster and an API client for each node."""
     cluster = Cluster(free_layout(nodes, directory), disk_reserve_bytes=0, **settings)
     webs = [Web(port, cluster.password) for port in free_ports(nodes)]
     cluster.words = {place: ["--api-listen", f"127.0.0.1:{web.port}"] for place, web in enumerate(webs)}
@@ -89,14 +89,14 @@ def serving(directory, nodes, **settings):
 
 
 def ask(cluster, *words, at=0):
-    """Over RESP."""
+    """Run one command over RESP."""
     with cluster.connect(at) as connection:
         return connection.ask(*words)
 
 
 @contextmanager
 def setting(cluster, name, value, at=0):
-    """Changed for a while."""
+    """Change a setting for the duration of the ``with`` block."""
     with cluster.connect(at) as connection:
         _, before = connection.ask("CONFIG", "GET", name)
         connection.ask("CONFIG", "SET", name, value)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Programs that integration tests run beside raftkv: redis-cli and redis-benchmark must work against it
-# unchanged, redis-server is the reference for replies; chaos/power is compiled; a browser opens the report of a chaos
-# run; curl asks the HTTP API. Installs only what is missing.
+# Installs the programs that the integration tests need, if missing: redis-cli and redis-benchmark, which must work
+# unchanged against raftkv; redis-server, the reference for replies; a C compiler for chaos/power; a browser to open
+# the report of a chaos run; and curl for the HTTP API.
 #
 #   tests/setup/system-packages.sh                 what the tests need
 #   tests/setup/system-packages.sh --bench         also what `make bench` compares with, and builds with
@@ -33,13 +33,13 @@ for package in $sources; do
 done
 [ -e /usr/include/stdio.h ] || missing="$missing libc6-dev"
 
-# Debian packs the headers of its Python, with which C extensions are built, apart; any other Python has them.
+# Debian ships its Python's headers, which C extensions need, in a separate package. Other Pythons include them.
 headers=$("${PYTHON:-python3}" -c 'import sysconfig; print(sysconfig.get_path("include"))')
 case "$headers" in
   /usr/include/python3.*) [ -e "$headers/Python.h" ] || missing="$missing $(basename "$headers")-dev" ;;
 esac
 
-# Only where apt knows this small browser, and may install it: without one, its test says that it was skipped.
+# Install this small browser only if apt knows it and is allowed to install. Without a browser, its test is skipped.
 browser=""
 if [ -z "${1:-}" ]; then
   browser=chromium-headless-shell
@@ -62,8 +62,8 @@ if [ "$(id -u)" != 0 ]; then
   sudo=sudo
 fi
 
-# Debian starts a service that it installs; tests start their own servers on ports of their own. A policy file
-# that forbids it during this installation is Debian's documented way.
+# Debian starts a service when it installs it, but the tests start their own servers on their own ports. A temporary
+# policy-rc.d is Debian's documented way to prevent that.
 policy=/usr/sbin/policy-rc.d
 if [ ! -e "$policy" ]; then
   trap '$sudo rm -f "$policy"' EXIT

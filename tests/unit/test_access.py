@@ -1,4 +1,4 @@
-"""Passwords, files of users, the replicated users, scripts with limits, the audit trail."""
+"""Password hashing, ACL files, replicated users, restricted scripts and the audit log."""
 
 from __future__ import annotations
 
@@ -75,12 +75,12 @@ def test_no_error_and_no_log_shows_a_password():
 @pytest.mark.parametrize(
     "line", ["HELLO 3 SETNAME auth AUTH u", "ACL DRYRUN u AUTH", "RAFT.SESSION RUN 1 1 0 ACL SETUSER u"]
 )
-def test_nor_where_it_stands_within_another_command(line):
+def test_password_nested_in_another_command_is_redacted(line):
     assert redacted([*line.encode().split(), b">hunter2"])[-1] == b"(redacted)"
 
 
 @pytest.mark.parametrize("name", [b"", b"a b", b"a\nuser", b"\xff", b"\x1b[2J", b"a" * 257])
-def test_names_that_a_list_or_a_file_could_not_show_are_refused(name):
+def test_user_names_that_cannot_be_listed_or_saved_are_rejected(name):
     with pytest.raises(CommandError):
         name_of(name)
 
@@ -107,13 +107,13 @@ def test_names_that_a_list_or_a_file_could_not_show_are_refused(name):
         ("RAFT.AS +@all me EVAL x 0", b"raft.as"),
     ],
 )
-def test_keys_that_stand_at_no_usual_place(line, refused):
+def test_keys_in_irregular_positions_are_checked(line, refused):
     found = refusal("+@all +raft.as ~app:* ~b? %W~drop:*", line)
     assert (found and found.what) == refused
 
 
-@pytest.mark.skipif(fast.FORM != "c", reason="nothing is usual to the Python form")
-def test_the_usual_commands_of_a_user_with_limits_stay_on_the_fast_path():
+@pytest.mark.skipif(fast.FORM != "c", reason="the Python implementation has no fast path")
+def test_common_commands_of_a_restricted_user_stay_on_the_fast_path():
     permit = rights_of(user("+@read +@write ~a* %R~r*").selectors).permit
 
     def passes(*lines):
@@ -131,7 +131,7 @@ def apply(machine, group):
     return machine.apply(machine.index + 1, header(1, 3) + encode_group(group))[0]
 
 
-def test_of_two_changes_that_saw_the_same_users_one_counts():
+def test_only_one_of_two_changes_based_on_the_same_revision_applies():
     machine, ada = StateMachine(), user("on")
     assert apply(machine, change_group(Roster(), "", {"ada": ada})) == 1
     assert apply(machine, change_group(Roster(), "", {"bob": ada})) == 0
@@ -144,12 +144,12 @@ def test_of_two_changes_that_saw_the_same_users_one_counts():
     assert (other.users.roster, other.users.sum) == (Roster(), 0)
 
 
-def test_an_order_for_an_unknown_part_gets_into_no_log():
+def test_entry_for_an_unknown_part_is_rejected_before_the_log():
     with pytest.raises(InvariantError, match="upgrade"):
         StateMachine().examine(order(b"LATER"))
 
 
-def test_a_script_has_the_rights_of_its_caller_and_the_next_one_has_not():
+def test_script_runs_with_its_callers_permissions_and_the_next_script_does_not():
     rights = rights_of(user("+eval +get ~a) &x (+set ~b)").selectors)
     text = b"""return {redis.pcall('set','b',math.random(1)), redis.pcall('set','a)',1).err, redis.pcall('time').err,
         redis.pcall('get').err, redis.acl_check_cmd('get','a)'), redis.acl_check_cmd('get','b') or 0}"""
@@ -167,7 +167,7 @@ def test_stand_ins_have_the_categories_of_their_commands():
 
 # ---------------------------------------------------------------- files
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_an_acl_file_as_editors_save_it(tmp_path, encoding):
+def test_acl_file_in_common_editor_encodings(tmp_path, encoding):
     file = tmp_path / "users.acl"
     file.write_bytes("# ours\r\n\r\nuser zoë\ton sanitize-payload  ~é* +get (+set ~b) \r\n".encode(encoding))
     found = files.read_acl_file(file, {})
@@ -181,13 +181,13 @@ def test_an_acl_file_as_editors_save_it(tmp_path, encoding):
 
 
 @pytest.mark.parametrize("line", ["user a", "ada on", "user b +nope"])
-def test_a_wrong_line_is_named(tmp_path, line):
+def test_error_names_the_invalid_line(tmp_path, line):
     (tmp_path / "users.acl").write_text(f"user a\n{line}\n")
     with pytest.raises(CommandError, match=r"users\.acl:2: "):
         files.read_acl_file(tmp_path / "users.acl", {})
 
 
-def test_no_damage_of_a_nodes_copy_goes_unnoticed(tmp_path):
+def test_any_corruption_of_the_user_cache_is_detected(tmp_path):
     file = tmp_path / files.COPY
     files.write_copy(file, Roster(3, {"ada": user("on")}))
     whole = file.read_bytes()
@@ -198,7 +198,7 @@ def test_no_damage_of_a_nodes_copy_goes_unnoticed(tmp_path):
                 files.read_copy(file)
 
 
-def test_a_flood_of_refusals_is_bounded_and_pushes_no_change_out(tmp_path, monkeypatch):
+def test_flood_of_denials_is_bounded_and_rotates_no_change_away(tmp_path, monkeypatch):
     monkeypatch.setattr(trail, "FILE_BYTES", 2000)
     clock = SimpleNamespace(monotonic=lambda: 1.0, wall_ms=lambda: 0)
     (tmp_path / "audit-changes.jsonl").write_text('{"cut off')

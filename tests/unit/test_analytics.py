@@ -1,4 +1,4 @@
-"""Analytics against traces whose truth is known, in simulated time."""
+"""Checks analytics against traces with known true counts, in simulated time."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def gets(keys):
 
 
 def run(sampler, seconds, commands):
-    """``commands`` every tenth of a second."""
+    """Offer ``commands`` to the sampler every tenth of a second."""
     for _ in range(round(seconds * 10)):
         sampler.offer(0, commands)
         sampler.step(sampler.now + 0.1)
 
 
 def load(sampler, rng, seconds, per_s, viral=0.0, writes=0.1):
-    """Random arrivals with Zipf's law; only what is picked has to be made up."""
+    """Simulate random arrivals with Zipf-distributed keys. Only the sampled commands are generated."""
     for _ in range(seconds * 10):
         for _ in sampler.picks(max(0, round(rng.gauss(per_s / 10, (per_s / 10) ** 0.5)))):
             key = b"viral" if rng.random() < viral else rng.choices(KEYS, cum_weights=ZIPF)[0]
@@ -74,7 +74,7 @@ def test_under_load_the_hot_keys_of_a_zipf_trace_are_found_and_the_bounds_hold(s
     assert sum(one.databases[0].samples for one in sampler.windows.all) < CREDIT_MAX + 75 * CREDIT_PER_S
 
 
-def test_neither_a_rhythm_nor_a_long_command_hides_a_key():
+def test_neither_a_periodic_pattern_nor_a_long_command_hides_a_key():
     for commands, key in ((gets(KEYS[:4] * 256), KEYS[3]), ([[b"MGET", *KEYS[:600]]], KEYS[599])):
         sampler = Sampler(0, Random(1))
         run(sampler, 30, commands)
@@ -93,7 +93,7 @@ def test_after_load_counts_are_exact_again():
 
 
 @pytest.mark.parametrize("seconds", [40, pytest.param(900, marks=pytest.mark.soak)])
-def test_memory_is_bounded_and_forgetting_is_admitted(seconds):
+def test_memory_is_bounded_and_evicted_history_is_reported(seconds):
     sampler, rng = Sampler(0, Random(1)), Random(2)
     sampler.offer(0, gets([b"early"]))
     tracemalloc.start()
@@ -125,7 +125,7 @@ def test_steady_load_raises_no_alarm(per_s, minutes):
         (10_000, {"per_s": 1000}, ("traffic-drop", None)),
     ],
 )
-def test_what_changes_is_told_and_nothing_else(per_s, then, expected):
+def test_only_the_changed_traffic_is_reported(per_s, then, expected):
     sampler, rng = Sampler(0, Random(1)), Random(2)
     load(sampler, rng, 30, per_s)
     load(sampler, rng, 11, **then)
@@ -134,7 +134,7 @@ def test_what_changes_is_told_and_nothing_else(per_s, then, expected):
 
 
 @given(st.integers(0, 15), st.binary(max_size=3))
-def test_a_damaged_question_is_answered_or_ends_the_link(at, damage):
+def test_corrupt_query_gets_a_response_or_a_protocol_error(at, damage):
     data = msgspec.msgpack.encode([7, ["usage", 0, b"key"]])
     raft = Mock()
     with suppress(ProtocolError):
@@ -142,7 +142,7 @@ def test_a_damaged_question_is_answered_or_ends_the_link(at, damage):
     assert raft.send_application.called or damage
 
 
-def test_a_job_that_recurs_is_told_once():
+def test_recurring_job_is_reported_once():
     sampler = Sampler(0, Random(1))
     for expected in ({("key-burst", b"job"), ("read-spike", None)}, set()):
         run(sampler, 90, [])
@@ -151,7 +151,7 @@ def test_a_job_that_recurs_is_told_once():
 
 
 @pytest.mark.parametrize(("command", "ttl_s"), [(b"GET", 1200), (b"INCR", 360)])
-def test_a_suggested_life_follows_the_rhythm_of_the_key(command, ttl_s):
+def test_suggested_ttl_follows_the_access_interval(command, ttl_s):
     sampler, rng = Sampler(0, Random(1)), Random(2)
     for _ in range(400):
         sampler.offer(0, [[command, b"k"]])

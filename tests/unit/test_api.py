@@ -1,4 +1,4 @@
-"""The HTTP API without a node: its settings, its ports, its manual, and what it says before there is one."""
+"""The HTTP API without a running node: its settings, ports and docs, and its responses during recovery."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.ports import free_ports
 ROOT = Path(__file__).parents[2]
 
 
-def test_it_is_off_unless_asked_for_and_open_only_with_a_password():
+def test_api_is_off_by_default_and_needs_a_password_on_a_public_address():
     assert Settings().api_listen == ""
     with pytest.raises(ConfigError, match="api_listen is reachable from other machines"):
         Settings(api_listen="0.0.0.0:9379")
@@ -33,12 +33,12 @@ def test_it_is_off_unless_asked_for_and_open_only_with_a_password():
 
 
 @pytest.mark.parametrize("origin", ["*", "null", "app.example", "https://app.example/", "https://*.example"])
-def test_what_is_no_origin_is_refused(origin):
+def test_invalid_origin_is_rejected(origin):
     with pytest.raises(ConfigError, match="scheme://host"):
         Settings(api_origins=origin)
 
 
-def test_dev_does_without_a_port_that_is_taken_unless_it_was_asked_for():
+def test_dev_skips_a_taken_api_port_unless_it_was_requested():
     (port,) = free_ports(1)
     members = fixed_layout(1, port - API_OFFSET, Path())
     assert (api_ports(members, None), api_ports(members, 0)) == ({1: port}, {})
@@ -48,7 +48,7 @@ def test_dev_does_without_a_port_that_is_taken_unless_it_was_asked_for():
             api_ports(members, port)
 
 
-def test_while_the_node_recovers_nothing_is_done():
+def test_requests_get_loading_during_recovery():
     async def play(port):
         settings = Settings(api_listen=f"127.0.0.1:{port}", peer_listen="127.0.0.1:1")
         server = HttpServer(settings.api_listen, name="api")
@@ -64,7 +64,7 @@ def test_while_the_node_recovers_nothing_is_done():
     assert (answer.refused, answer.headers["Retry-After"]) == ((503, "LOADING"), "1")
 
 
-def test_compose_publishes_it_on_loopback():
+def test_compose_publishes_the_api_on_loopback():
     services = yaml.safe_load((ROOT / "docker" / "compose.api.yaml").read_text(encoding="utf-8"))["services"]
     for name in ("n1", "n2", "n3"):
         (published,) = services[name]["ports"]
@@ -72,7 +72,7 @@ def test_compose_publishes_it_on_loopback():
         assert published.endswith(services[name]["environment"]["RAFTKV_API_LISTEN"].removeprefix("0.0.0.0"))
 
 
-def test_the_manual_has_every_route_and_code():
+def test_docs_list_every_route_and_error_code():
     page = (ROOT / "docs" / "http.md").read_text(encoding="utf-8")
     assert [(method, path) for path in ROUTES for method in ROUTES[path] if f"| `{method} {path}` |" not in page] == []
     for code, status in STATUSES.items():

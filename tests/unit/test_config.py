@@ -1,4 +1,4 @@
-"""Settings: every source, every refusal, and the document that lists them."""
+"""Settings: every source, every validation error, and the generated documentation."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_cluster_id_depends_on_the_member_ids_alone():
 
 
 def test_every_setting_can_come_from_every_source(write):
-    """A round trip of each default through TOML text, environment text and flag text changes nothing."""
+    """Passing each default as text through TOML, the environment or a flag yields the same settings."""
     base = Settings()
     for one in SETTINGS.values():
         text = one.kind.show(getattr(base, one.name))
@@ -87,7 +87,7 @@ def test_every_setting_can_come_from_every_source(write):
             assert settings == base, one.name
 
 
-def test_variables_that_are_not_settings_are_left_alone():
+def test_variables_that_are_not_settings_are_ignored():
     env = {
         "RAFTKV_CONFIG": "/etc/raftkv.toml", "RAFTKV_SERVICE_HOST": "10.0.0.1", "RAFTKV_SERVICE_PORT": "7379",
         "RAFTKV_SERVICE_PORT_REDIS": "7379", "RAFTKV_PORT": "tcp://10.0.0.1:7379", "RAFTKV_PORT_7379_TCP_ADDR": "10.0.0.1",
@@ -97,10 +97,10 @@ def test_variables_that_are_not_settings_are_left_alone():
     assert load(None, env, {}) == Settings()
 
 
-# -------------------------------------------------------------------- refusals
+# -------------------------------------------------------------------- validation errors
 
 
-def test_a_refusal_names_setting_source_value_and_what_is_allowed(write):
+def test_error_names_the_setting_source_value_and_allowed_values(write):
     file = write("# comment\n\nmaxclients = 0\n")
     for message, source in (
         (refused(file), f"{file}:3"),
@@ -169,7 +169,7 @@ def test_a_file_that_cannot_be_used(tmp_path, write):
         ({"listen": "0.0.0.0:7379", "insecure": True}, "no client can connect to 0.0.0.0:7379; give advertise"),
     ],
 )
-def test_settings_that_do_not_go_together(flags, expected):
+def test_conflicting_settings(flags, expected):
     assert expected in refused(flags=flags)
 
 
@@ -219,7 +219,7 @@ def test_secrets_come_from_files(write):
     settings = load(None, {"RAFTKV_REQUIREPASS_FILE": str(file)}, {})
     assert settings.requirepass == "s3cret"
     assert settings.requirepass_file == file
-    # A stronger source wins, in both directions; two of one source are a mistake.
+    # The source with higher precedence wins either way. Setting both in one source is an error.
     assert load(None, {"RAFTKV_REQUIREPASS_FILE": str(file)}, {"requirepass": "flag"}).requirepass == "flag"
     assert load(None, {"RAFTKV_REQUIREPASS": "env"}, {"requirepass_file": file}).requirepass == "s3cret"
     message = refused(flags={"requirepass": "abcdef", "requirepass_file": file})
@@ -305,8 +305,8 @@ def test_the_password_cannot_be_removed_from_an_open_address():
 
 
 @given(st.data())
-def test_what_config_get_shows_config_set_takes(data):
-    """For every setting that CONFIG SET may change: show, then set, is the identity."""
+def test_config_set_accepts_what_config_get_shows(data):
+    """For every setting that CONFIG SET can change, formatting and then parsing a value returns the same value."""
     one = data.draw(st.sampled_from([one for one in SETTINGS.values() if one.runtime and not one.secret]))
     if isinstance(one.kind, (Integer, Size)):
         value = data.draw(st.integers(one.kind.low, one.kind.high))
@@ -332,7 +332,7 @@ def test_view_names_every_setting_and_what_redis_tools_ask_for():
     assert all(isinstance(text, str) for text in shown.values())
 
 
-def test_settings_of_redis_that_mean_nothing_here_are_taken_shown_and_documented():
+def test_ignored_redis_settings_are_accepted_shown_and_documented():
     settings, shown = Settings(), view(Settings())
     for name, (kind, default) in WITHOUT_EFFECT.items():
         assert change(settings, name.upper(), default) == settings
@@ -375,7 +375,7 @@ def test_any_text_is_an_address_or_a_value_error(text):
     assert 1 <= port <= 65535
 
 
-# -------------------------------------------------------------------- the table and its document
+# -------------------------------------------------------------------- the table and its documentation
 
 
 def test_the_table_has_every_field_and_no_name_twice():
@@ -391,15 +391,15 @@ def test_the_table_has_every_field_and_no_name_twice():
     )
 
 
-def test_the_document_has_the_table_of_the_code():
+def test_documented_table_matches_the_code():
     text = DOCUMENT.read_text("utf-8")
     begin, end = "<!-- settings: begin -->\n", "<!-- settings: end -->"
     shown = text[text.index(begin) + len(begin) : text.index(end)]
     assert shown.strip() == settings_table().strip(), "write what settings_table() gives into docs/configuration.md"
 
 
-def test_no_size_is_allowed_that_the_layers_below_refuse():
-    """Or a start ends in a traceback, and an entry that fits the log fits no message to a follower."""
+def test_size_limits_fit_the_limits_of_lower_layers():
+    """Otherwise startup could crash, or an entry could fit in the log but not in a message to a follower."""
     segment, batch = SETTINGS["segment_bytes"].kind, SETTINGS["max_batch_bytes"].kind
     assert isinstance(segment, Size)
     assert isinstance(batch, Size)

@@ -1,4 +1,4 @@
-"""Tables in the settings file, and the names that other systems give their settings."""
+"""TOML tables in the settings file, and aliases for the setting names of other systems."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def read(tmp_path):
         ("[network]; recv_buffer_size = 4096; send_buffer_size = 4096; connection_pool_size = 10", ""),
     ],
 )  # fmt: skip
-def test_what_is_understood(read, theirs, ours):
+def test_aliases_are_translated(read, theirs, ours):
     assert read(theirs) == read(ours)
 
 
@@ -67,12 +67,12 @@ def test_what_is_understood(read, theirs, ours):
         ("[server]; listen = '127.0.0.1:1'; port = 2", "listen is given twice"),
     ],
 )
-def test_what_is_answered(read, text, why):
+def test_unsupported_aliases_are_rejected_with_advice(read, text, why):
     with pytest.raises(ConfigError, match=why):
         read(text)
 
 
-def test_the_stronger_source_wins_under_either_name(read):
+def test_higher_precedence_source_wins_under_either_name(read):
     assert read("maxclients = 1", {"RAFTKV_MAX_CONNECTIONS": "2"}).maxclients == 2
     assert read("max_connections = 1", {"RAFTKV_MAXCLIENTS": "2"}).maxclients == 2
     assert read("listen = 'localhost:1'", port="2").listen == "localhost:2"
@@ -80,22 +80,22 @@ def test_the_stronger_source_wins_under_either_name(read):
     assert read("[security]; auth_enabled = false; password = 'p'", {"RAFTKV_AUTH_ENABLED": "1"}).requirepass == "p"
 
 
-def test_a_server_ignores_the_variables_of_the_command_line():
+def test_server_ignores_the_cli_variables():
     assert load(None, OF_THE_COMMAND_LINE, {}) == Settings()
 
 
-def test_what_a_single_container_needs():
+def test_single_container_settings_load():
     env = {"RAFTKV_ADMIN_PASSWORD": "p", "RAFTKV_ADVERTISE": "localhost:7379", "RAFTKV_HTTP_LISTEN": "0.0.0.0:8379"}
     assert load(Path(__file__).parents[2] / "docker" / "image" / "raftkv.toml", env, {}).listen == "0.0.0.0:7379"
 
 
-def test_other_names_lead_to_settings_and_hide_none():
+def test_aliases_map_to_settings_and_shadow_none():
     needed = {name for _, names in other_names._SWITCHES.values() for name in names}
     assert {*other_names.RENAMED.values(), *needed} - SETTINGS.keys() == set()
     assert not {*other_names.NAMES, *other_names.TABLES} & SETTINGS.keys()
 
 
-def test_the_settings_that_the_page_names_exist():
+def test_settings_named_in_the_docs_exist():
     page = (Path(__file__).parents[2] / "docs" / "coming-from.md").read_text(encoding="utf-8")
     variables = set(re.findall(r"RAFTKV_\w+", page)) - OF_THE_COMMAND_LINE.keys()
     cells = re.findall(r"^\|[^|]*\|((?: `[a-z_]+`,?)+) \|", page.partition("\n## Volt")[0], re.MULTILINE)

@@ -1,4 +1,4 @@
-"""Health, readiness, metrics over HTTP, with a node whose replication is scripted."""
+"""The health, readiness and metrics endpoints, tested against a node with a scripted replicator."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LEADING = ReplicationStatus(
 
 
 class ScriptedReplicator:
-    """Answers each read barrier with the next of ``answers``; without one it never answers by itself."""
+    """Completes each read barrier with the next item of ``answers``. If none is left, the barrier stays pending."""
 
     def __init__(self) -> None:
         self.now = LEADING
@@ -104,7 +104,7 @@ def test_health_of_a_working_node(node):
     assert headers["Server"] == "raftkv"
 
 
-def test_health_of_a_halted_node_says_why(node):
+def test_health_of_a_halted_node_gives_the_reason(node):
     node.replicator.now = replace(LEADING, halted="the log cannot be written: No space left on device")
     status, body, _ = get(node, "/health")
     assert (status, body["status"]) == (503, "halted")
@@ -143,20 +143,20 @@ def test_ready_once_a_barrier_succeeds(node):
         ({"voter": False, "is_member": False, "halted": "removed"}, "removed"),
     ],
 )
-def test_who_has_no_vote_is_not_ready(node, fields, reason):
+def test_non_voter_is_not_ready(node, fields, reason):
     node.replicator.answers = [None]
     node.replicator.now = replace(LEADING, role="follower", **fields)
     status, body, _ = get(node, "/ready")
     assert (status, body["reason"], body["voter"]) == (503, reason, False)
 
 
-def test_a_plain_probe_asks_once_and_passes_the_reason_on(node):
+def test_plain_probe_runs_one_barrier_and_returns_its_error(node):
     node.replicator.answers = [NoLeaderError("the leader is changing"), None]
     status, body, _ = get(node, "/ready")
     assert (status, body["reason"], node.replicator.asked) == (503, "the leader is changing", 1)
 
 
-def test_a_plain_probe_of_a_node_that_catches_up_is_answered_soon(node, monkeypatch):
+def test_plain_probe_times_out_quickly_while_catching_up(node, monkeypatch):
     monkeypatch.setattr(app_module, "PROBE_WAIT_S", 0.02)
     status, body, _ = get(node, "/ready")
     assert status == 503
@@ -170,7 +170,7 @@ def test_sync_tries_again_until_it_succeeds(node, monkeypatch):
     assert (status, body["status"], node.replicator.asked) == (200, "ready", 3)
 
 
-def test_sync_waits_for_a_barrier_that_is_answered_later(node):
+def test_sync_waits_for_a_pending_barrier(node):
     async def scenario(client):
         request = asyncio.ensure_future(client.get("/ready?sync=1"))
         await node.replicator.held.wait()
@@ -201,7 +201,7 @@ def test_a_timeout_that_is_not_allowed(node, text):
 
 
 def test_probes_do_not_pile_up_in_replication(node, monkeypatch):
-    """Those given up on count until they are answered: the bound is on what replication holds."""
+    """A timed-out probe counts until its barrier completes, because the bound protects the replication layer."""
     monkeypatch.setattr(app_module, "BARRIERS_MAX", 2)
     monkeypatch.setattr(app_module, "PROBE_WAIT_S", 0.01)
 
@@ -250,14 +250,14 @@ def test_other_paths_and_methods_are_refused_in_json(node):
     assert get(node, "/health", method="HEAD")[0] == 200
 
 
-def test_a_fault_of_ours_is_a_500_without_details(node, caplog):
+def test_internal_error_is_a_500_without_details(node, caplog):
     node.replicator.status = lambda: 1 / 0
     status, body, _ = get(node, "/health")
     assert (status, body) == (500, {"error": "internal error; the log has the details"})
     assert [(one.message, one.fields["where"]) for one in caplog.records] == [("internal error", "http")]
 
 
-def test_a_handler_that_hangs_is_ended(node, monkeypatch):
+def test_hanging_handler_times_out(node, monkeypatch):
     monkeypatch.setattr(app_module, "HANDLER_TIMEOUT_S", 0.02)
     status, body, _ = get(node, "/ready?sync")
     assert (status, body) == (503, {"error": "no answer within 0.02 s"})
@@ -281,7 +281,7 @@ def recovering() -> Progress:
     return one
 
 
-def test_a_replica_that_replays_its_log_says_how_far_it_is(node):
+def test_replica_reports_log_replay_progress(node):
     node.recovery = recovering()
     node.recovery.begin("replay")
     node.recovery.at(30, 120)
@@ -300,7 +300,7 @@ def test_a_replica_that_replays_its_log_says_how_far_it_is(node):
     assert "recovery" not in get(node, "/ready")[1]
 
 
-def test_before_the_node_is_there_it_is_healthy_and_says_how_far_it_is(free_port):
+def test_starting_node_is_healthy_and_reports_its_progress(free_port):
     progress = recovering()
 
     async def main():
@@ -325,7 +325,7 @@ def test_before_the_node_is_there_it_is_healthy_and_says_how_far_it_is(free_port
     assert answers["/none"][0] == 404
 
 
-def test_the_node_takes_over_from_its_start(node, free_port):
+def test_running_app_replaces_the_starting_app(node, free_port):
     async def main():
         server = on_port(free_port)
         await server.start(http.make_starting_app("n1", recovering()))
@@ -333,7 +333,7 @@ def test_the_node_takes_over_from_its_start(node, free_port):
         async with aiohttp.ClientSession() as session:
             async with session.get(url) as response:
                 assert (await response.json())["status"] == "starting"
-            await server.use(http.make_app(node))  # the session's connection is closed, and made anew
+            await server.use(http.make_app(node))  # this closes the session's connection, so it reconnects
             async with session.get(url) as response:
                 assert (await response.json())["status"] == "ok"
         await server.stop()

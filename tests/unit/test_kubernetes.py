@@ -1,4 +1,4 @@
-"""The manifests of docker/kubernetes: Kubernetes knows what is in them, and they are what the chart renders."""
+"""The manifests in docker/kubernetes are valid for Kubernetes and match what the chart renders."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KINDS: Final = {
     "Secret": core_v1.Secret,
     "PodDisruptionBudget": policy_v1.PodDisruptionBudget,
 }
-"""Kubernetes' own types, of its newest version."""
+"""The Kubernetes API models for each kind, from the latest version."""
 
 
 def documents(text: str) -> list[dict[str, Any]]:
@@ -32,7 +32,9 @@ def documents(text: str) -> list[dict[str, Any]]:
 
 
 def mistake(document: dict[str, Any]) -> str:
-    """What Kubernetes would refuse: a value of another type, something missing, or a field that it does not know."""
+    """Return what Kubernetes would reject (a wrong type, or a missing or unknown field), or "" if the document is
+    valid.
+    """
     try:
         known = msgspec.convert(document, KINDS[document["kind"]]).to_dict()
     except msgspec.ValidationError as error:
@@ -51,7 +53,7 @@ def unknown(given: Any, known: Any, place: str = "$") -> Iterator[str]:
 
 
 def fingerprint() -> str:
-    """Of all that the rendered manifests depend on."""
+    """Return a hash of every file that the rendered manifests depend on."""
     digest = hashlib.sha256()
     for path in sorted(path for path in CHART.rglob("*") if path.is_file()):
         digest.update(path.relative_to(CHART).as_posix().encode() + b"\0" + path.read_bytes())
@@ -59,7 +61,7 @@ def fingerprint() -> str:
 
 
 def render(*flags: str, release: str = "raftkv", **values: Any) -> str:
-    """What Helm makes of the chart; skips the test where there is no Helm."""
+    """Render the chart with Helm. Skips the test if Helm is not installed."""
     helm = shutil.which("helm") or shutil.which(FOLDER.parents[1] / "build" / "helm" / "bin" / "helm")
     if helm is None:
         pytest.skip("helm is not installed; `make setup` gets it from conda-forge if micromamba is there")
@@ -72,11 +74,11 @@ def render(*flags: str, release: str = "raftkv", **values: Any) -> str:
 
 
 @pytest.mark.parametrize("document", documents(MANIFESTS.read_text(encoding="utf-8")), ids=lambda one: one["kind"])
-def test_kubernetes_knows_every_field(document):
+def test_manifests_are_valid(document):
     assert mistake(document) == ""
 
 
-def test_a_mistake_in_a_manifest_is_found():
+def test_invalid_manifest_is_detected():
     service = {"apiVersion": "v1", "kind": "Service", "spec": {"ports": [{"port": 1}]}}
     assert mistake(service) == ""
     assert (
@@ -87,7 +89,7 @@ def test_a_mistake_in_a_manifest_is_found():
 
 
 def test_the_manifests_were_rendered_since_the_chart_changed():
-    """RAFTKV_RENDER=1 renders them anew, with Helm."""
+    """Set RAFTKV_RENDER=1 to render them again with Helm."""
     if os.environ.get("RAFTKV_RENDER"):
         head = "# For kubectl apply: docs/kubernetes.md. Rendered from chart/ by tests/unit/test_kubernetes.py.\n"
         MANIFESTS.write_text(f"{head}# chart {fingerprint()}\n---\n{render()}", encoding="utf-8")
@@ -147,6 +149,6 @@ def test_the_api_can_be_switched_on():
     assert {"raftkv", "raftkv.$(POD_NAMESPACE).svc", "kv.example"} < set(env["RAFTKV_API_HOSTS"].split(","))
 
 
-def test_no_secret_is_no_cluster():
+def test_chart_requires_a_secret():
     with pytest.raises(ValueError, match=r"set secret.password and secret.peerSecret, or secret.name"):
         render(secret={})

@@ -1,4 +1,4 @@
-"""What the pods of docker/kubernetes run, as processes: each has an address of its own on the loopback interface."""
+"""Runs the pods of docker/kubernetes as local processes, each with its own loopback address."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def wait_until(condition: Callable[[], Any], what: str) -> Any:
 
 
 class Pods:
-    """The StatefulSet's pods. Names, addresses and folders of a pod stand for those that Kubernetes would give it."""
+    """Simulates the StatefulSet's pods, with local addresses and folders in place of those that Kubernetes assigns."""
 
     def __init__(self, folder: Path) -> None:
         documents = yaml.safe_load_all(MANIFESTS.read_text(encoding="utf-8"))
@@ -52,7 +52,7 @@ class Pods:
         return f"{self.network}.{number + 1}"
 
     def here(self, number: int, text: str) -> str:
-        """``text`` of the manifest with what it means for pod ``number``."""
+        """Replace the manifest's host names and paths in ``text`` with the local ones of pod ``number``."""
         for other in range(9):
             text = text.replace(f"raftkv-{other}.{self.spec['serviceName']}.default.svc", self.host(other))
         text = text.replace("0.0.0.0", self.host(number)).replace("/etc/raftkv", str(self.folder / "secret"))
@@ -85,7 +85,7 @@ class Pods:
         return self.processes[number].wait(self.spec["template"]["spec"]["terminationGracePeriodSeconds"])
 
     def probe(self, number: int, kind: str) -> tuple[int, dict[str, Any]]:
-        """Status and answer; status 0 when nobody answers."""
+        """Run a probe and return the status and body. The status is 0 if the pod does not respond."""
         asked = self.container[kind]
         port = next(one["containerPort"] for one in self.container["ports"] if one["name"] == asked["httpGet"]["port"])
         url = f"http://{self.host(number)}:{port}{asked['httpGet']['path']}"
@@ -112,7 +112,7 @@ class Pods:
         return int(name.removeprefix("raftkv-"))
 
     def change(self, *words: str) -> None:
-        """``raftkv cluster ...``, as by kubectl exec in the first pod."""
+        """Run ``raftkv cluster ...`` as kubectl exec would in the first pod."""
         done = subprocess.run(
             [sys.executable, "-m", "raftkv", "cluster", *words, "-h", self.host(0)],
             env=os.environ | {"REDISCLI_AUTH": PASSWORD}, capture_output=True, text=True, check=False,
@@ -133,7 +133,7 @@ def pods(tmp_path) -> Iterator[Pods]:
 
 @pytest.fixture
 def founders(pods) -> list[int]:
-    """All pods of the manifest, ready."""
+    """Start all pods of the manifest and wait until they are ready."""
     numbers = list(range(pods.spec["replicas"]))
     for number in numbers:
         pods.start(number)
@@ -143,7 +143,7 @@ def founders(pods) -> list[int]:
 
 
 @pytest.mark.integration
-def test_pods_are_a_cluster_whose_leader_restarts(pods, founders):
+def test_pods_form_a_cluster_that_survives_a_leader_restart(pods, founders):
     assert [pods.probe(number, "livenessProbe")[0] for number in founders] == [200] * 3
     assert pods.client(2).get("greeting") == "hello"
     leader = pods.leader()
@@ -154,8 +154,8 @@ def test_pods_are_a_cluster_whose_leader_restarts(pods, founders):
 
 
 @pytest.mark.soak
-def test_a_cluster_grows_and_gets_over_a_lost_volume(pods, founders):
-    """The steps of docs/kubernetes.md."""
+def test_cluster_grows_and_recovers_from_a_lost_volume(pods, founders):
+    """Follows the steps in docs/kubernetes.md."""
     pods.start(3)
     wait_until(lambda: "no member yet" in pods.probe(3, "readinessProbe")[1].get("reason", ""), "raftkv-3 waits")
     assert pods.probe(3, "livenessProbe")[0] == 200

@@ -1,4 +1,4 @@
-"""Counters, histograms and what Prometheus sees of them."""
+"""Counters, histograms and their Prometheus exposition."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def node():
 
 
 def scrape(node) -> dict[tuple[str, ...], float]:
-    """(sample name, label values by label name...) to value."""
+    """Scrape the node and map (sample name, label values sorted by label name) to the sample's value."""
     text = generate_latest(make_registry(node)).decode()
     return {
         (sample.name, *(sample.labels[label] for label in sorted(sample.labels))): sample.value
@@ -184,7 +184,7 @@ def test_error_codes_are_bounded():
     assert metrics.errors["CODE0"] == 2
 
 
-def test_reset_forgets_all_and_keeps_the_objects(node):
+def test_reset_clears_all_counters_and_keeps_the_objects(node):
     metrics = node.metrics
     kept = metrics.stat(GET)
     kept.observe_many(1, 0.1)
@@ -207,7 +207,7 @@ def test_reset_forgets_all_and_keeps_the_objects(node):
     assert metrics.stat(GET) is kept
     after = scrape(node)
     node.metrics = Metrics()
-    node.metrics.snapshot_bytes_last = 10  # a fact about a file, not a counter
+    node.metrics.snapshot_bytes_last = 10  # describes a file, so it is not reset like a counter
     fresh = scrape(node)
     assert {key: value for key, value in after.items() if key[0].startswith("raftkv_")} == {
         key: value for key, value in fresh.items() if key[0].startswith("raftkv_")
@@ -284,10 +284,10 @@ def test_names_follow_the_conventions_of_prometheus():
         assert one.meaning.endswith(".")
 
 
-# -------------------------------------------------------------------- the document
+# -------------------------------------------------------------------- documentation
 
 
-def test_the_document_lists_what_a_scrape_shows_and_nothing_else(node):
+def test_docs_list_exactly_the_exposed_metrics(node):
     families = text_string_to_metric_families(generate_latest(make_registry(node)).decode())
     exposed = {
         (family.name + "_total" if family.type == "counter" else family.name, family.type)
@@ -299,7 +299,7 @@ def test_the_document_lists_what_a_scrape_shows_and_nothing_else(node):
     assert len(rows) == len(exposed)
 
 
-def test_the_document_has_the_table_of_the_code():
+def test_documented_table_matches_the_code():
     text = DOCUMENT.read_text("utf-8")
     begin, end = "<!-- metrics: begin -->\n", "<!-- metrics: end -->"
     shown = text[text.index(begin) + len(begin) : text.index(end)]

@@ -1,4 +1,4 @@
-"""Alerts and dashboards in docker/monitoring ask for what a node really shows."""
+"""The alerts and dashboards in docker/monitoring use only metrics and labels that a node exposes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ RULES: Final = [
     for rule in group["rules"]
 ]
 TARGET: Final = {"job", "instance"}
-"""Labels that Prometheus gives to all that it scrapes."""
+"""The labels that Prometheus adds to every scraped series."""
 SUFFIXES: Final = {"histogram": ("_bucket", "_sum", "_count")}
 SHOWN: Final = {
     metric.name + suffix: TARGET | set(metric.labels) | ({"le"} if suffix == "_bucket" else set())
@@ -38,11 +38,11 @@ SHOWN: Final = {
     "process_cpu_seconds_total": TARGET,
     "ALERTS": TARGET | {"alertname", "alertstate", "peer"},
 }
-"""Series to their labels: ours, and those of Prometheus and of its client library."""
+"""The labels of each known series, from raftkv, Prometheus and the Prometheus client library."""
 
 
 def labels(query: promql.Expr) -> set[str]:
-    """The labels of the result. Fails where the query names a metric or a label that is not there."""
+    """Return the labels of the query's result. Fails if the query uses an unknown metric or label."""
     match query:
         case promql.VectorSelector():
             assert query.name in SHOWN, f"no node shows {query.name}"
@@ -77,7 +77,9 @@ def joined(query: promql.BinaryExpr) -> set[str]:
 
 
 def check(query: str, text: str = "") -> None:
-    """``text`` shows labels of the result as ``{{name}}`` or ``{{ $labels.name }}``."""
+    """Check a query, and that its result has the labels that ``text`` uses as ``{{name}}`` or ``{{
+    $labels.name }}``.
+    """
     query = query.replace("$__rate_interval", "1m")
     shown = set(re.findall(r"{{\s*(?:\$labels\.)?([a-z]\w*)\s*}}", text))
     found = labels(promql.parse(query))
@@ -85,14 +87,14 @@ def check(query: str, text: str = "") -> None:
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule["alert"])
-def test_an_alert_asks_for_what_is_there_and_says_what_to_do(rule):
+def test_alert_uses_existing_metrics_and_has_a_remedy(rule):
     assert rule["labels"]["severity"] in {"warning", "critical"}
     for text in (rule["annotations"]["summary"], rule["annotations"]["remedy"]):
         check(rule["expr"], text)
 
 
-def test_every_alert_is_seen_to_fire():
-    """In the failures that promtool plays below."""
+def test_every_alert_fires_in_some_test():
+    """The failure scenarios are in alerts.test.yaml, which promtool runs below."""
     played = (PROMETHEUS / "alerts.test.yaml").read_text(encoding="utf-8")
     assert {rule["alert"] for rule in RULES} == set(re.findall(r'{alertname="(\w+)"[^}]*}\', value: 1}', played))
 
@@ -106,7 +108,7 @@ def test_alerts_fire_for_failures_and_for_nothing_else():
 
 
 def queries(dashboard: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    """(query, text with its labels)"""
+    """Yield each query of the dashboard with the text that uses its labels."""
     for panel in dashboard["panels"]:
         yield from ((target["expr"], target["legendFormat"]) for target in panel["targets"])
     for one in dashboard["annotations"]["list"]:
@@ -118,13 +120,13 @@ def queries(dashboard: dict[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("path", DASHBOARDS, ids=lambda path: path.stem)
-def test_a_dashboard_asks_for_what_is_there(path):
+def test_dashboard_uses_existing_metrics(path):
     for query, text in queries(json.loads(path.read_text(encoding="utf-8"))):
         check(query, text)
 
 
 @pytest.mark.parametrize("path", DASHBOARDS, ids=lambda path: path.stem)
-def test_no_panel_lies_on_another(path):
+def test_no_panels_overlap(path):
     panels = json.loads(path.read_text(encoding="utf-8"))["panels"]
     assert len({panel["id"] for panel in panels}) == len(panels)
     places = [panel["gridPos"] for panel in panels]
@@ -145,13 +147,13 @@ def test_no_panel_lies_on_another(path):
         ("sum by (job) (raftkv_raft_term)", "{{ $labels.instance }}", "shows {'instance'}"),
     ],
 )
-def test_a_mistake_is_found(query, text, mistake):
+def test_invalid_query_is_detected(query, text, mistake):
     with pytest.raises(AssertionError, match=re.escape(mistake)):
         check(query, text)
 
 
 @pytest.mark.parametrize("nodes", ["3", "5"])
-def test_compose_mounts_files_that_are_there(nodes):
+def test_compose_mounts_existing_files(nodes):
     text = (FOLDER / "compose.monitoring.yaml").read_text(encoding="utf-8").replace("${NODES:-3}", nodes)
     mounts = [volume.split(":") for one in yaml.safe_load(text)["services"].values() for volume in one["volumes"]]
     files = {there: FOLDER.parent / here for here, there, *_ in mounts if here.startswith(".")}

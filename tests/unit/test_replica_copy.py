@@ -1,4 +1,4 @@
-"""The first copy for a Redis replica, on the event loop that nodes use."""
+"""The full sync of a Redis replica, on uvloop as in a real node."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ from raftkv.server.telemetry import get_logger
 
 
 @pytest.mark.parametrize("turns", [1, 2, 3])
-def test_a_client_that_leaves_at_once_does_not_get_another_file_closed(turns):
-    """uvloop closes the descriptor of a transport whose set-up is cancelled, and its file object does so again later."""
+def test_cancelled_full_sync_does_not_close_an_unrelated_file(turns):
+    """uvloop closes the descriptor of a transport whose setup is cancelled, and its file object later closes
+    it again.
+    """
     replicator = SimpleNamespace(read_barrier=lambda done: done(0, None))
     client = Client(id=1, address="", local_address="", created=0, close=lambda: None, write=lambda _: None)
 
@@ -32,7 +34,7 @@ def test_a_client_that_leaves_at_once_does_not_get_another_file_closed(turns):
         copying.cancel()
         await asyncio.wait([copying])
         with ExitStack() as stack:
-            others = [stack.enter_context(tempfile.TemporaryFile()) for _ in range(4)]  # they take the freed numbers
+            others = [stack.enter_context(tempfile.TemporaryFile()) for _ in range(4)]  # these reuse the freed descriptors
             with suppress(asyncio.CancelledError):
                 copying.result()
             del copying

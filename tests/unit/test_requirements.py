@@ -1,4 +1,4 @@
-"""The lock holds for what pyproject.toml asks for, and a change of either installs anew."""
+"""The lock files satisfy pyproject.toml, and changing either one triggers a reinstall."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_every_requirement_has_a_version_that_fits(file: str) -> None:
 
 
 def test_the_lowest_versions_are_those_that_pyproject_allows() -> None:
-    """`make lock UPGRADE=` keeps a pin that still fits, also when its bound has come down."""
+    """`make lock UPGRADE=` keeps any pin that still fits, even after its lower bound was reduced."""
     pins = {canonicalize_name(one.name): next(iter(one.specifier)) for one in map(Requirement, lines(FILES[1]))}
     higher = [
         str(wanted)
@@ -63,18 +63,18 @@ def test_the_lowest_versions_are_those_that_pyproject_allows() -> None:
 
 
 @pytest.mark.parametrize("file", [*FILES, *FRAMEWORKS])
-def test_a_lock_names_no_place(file: str) -> None:
+def test_lock_files_contain_no_urls_or_options(file: str) -> None:
     assert not [line for line in lines(file) if "/" in line or line.startswith("-")], (
-        "everybody has an index of his own"
+        "a lock file must work with any package index"
     )
 
 
 @pytest.mark.parametrize("changed", ["pyproject.toml", "requirements/locked.txt", *C_SOURCES])
-def test_what_changes_the_installation_is_installed_anew(tmp_path: Path, changed: str) -> None:
+def test_changed_inputs_trigger_a_reinstall(tmp_path: Path, changed: str) -> None:
     stamp = tmp_path / ".installed"
     stamp.touch()
     ask = ["make", "--question", f"VENV={tmp_path}", str(stamp)]
-    # `make lowest` runs this test, too, and would pass on its own LOCK.
+    # `make lowest` also runs this test, and would pass its own LOCK down through these variables.
     env = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "MFLAGS", "MAKEOVERRIDES")}
     assert subprocess.run(ask, cwd=ROOT, env=env, check=False).returncode == 0
     assert subprocess.run([*ask, f"--what-if={changed}"], cwd=ROOT, env=env, check=False).returncode == 1

@@ -1,4 +1,4 @@
-"""TLS on single connections: the cipher under the fast path, arrivals at a port, links between members."""
+"""TLS on single connections: encryption under the fast path, handshakes at a port, and peer connections."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def tls(authority):
 
 
 class Pair:
-    """Both ends in memory, after the handshake."""
+    """Both ends of an in-memory TLS connection that has completed its handshake."""
 
     def __init__(self, tls, context):
         self.heard, self._written = bytearray(), bytearray()
@@ -66,7 +66,7 @@ class Pair:
     version=st.sampled_from([ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]),
     rng=st.randoms(use_true_random=True),
 )
-def test_bytes_pass_both_ways_however_they_are_cut(tls, authority, sizes, version, rng):
+def test_bytes_pass_both_ways_with_any_fragmentation(tls, authority, sizes, version, rng):
     context = client_context(authority)
     context.maximum_version = version
     pair, parts = Pair(tls, context), [rng.randbytes(size) for size in sizes]
@@ -93,7 +93,7 @@ def test_a_damaged_record_ends_the_connection(tls, authority):
 
 
 @pytest.mark.parametrize("form", [plain, fast])
-def test_single_commands_are_taken_and_answered_as_without_tls(tls, authority, form):
+def test_fast_path_reads_and_replies_through_tls(tls, authority, form):
     pair, seat = Pair(tls, client_context(authority)), form.Seat()
     near, far = socket.socketpair()
     seat.socket, seat.tls, seat.lane = near.fileno(), pair.near, (0, 2, False)
@@ -114,7 +114,7 @@ def test_single_commands_are_taken_and_answered_as_without_tls(tls, authority, f
         assert pair.far.decrypt(far.recv(len(large)) + pair.written()) == b"+a\r\n" + large
 
 
-def test_a_certificate_names_a_user_where_that_is_wanted(tls, authority):
+def test_certificate_names_a_user_only_when_enabled(tls, authority):
     ada = Pair(tls, client_context(authority, authority.issue("ada", usages=CLIENT))).near
     wanted = Settings(**node_files(authority), tls_auth_clients="optional", tls_auth_clients_user="CN")
     assert certified_user(wanted, ada) == "ada"
@@ -126,7 +126,7 @@ def test_a_certificate_names_a_user_where_that_is_wanted(tls, authority):
 # ------------------------------------------------------------------ a port
 @contextlib.asynccontextmanager
 async def door_with(tls):
-    """The door of a node that recovers, and a way to connect to it."""
+    """Yield the client listener of a recovering node, and a function that connects to it."""
     (port,), writers = free_ports(1), []
     given, clients, metrics = Settings(listen=f"{LOOPBACK}:{port}"), ClientRegistry(), Metrics()
     guard = Guard(given, SystemClock(), clients, metrics)
@@ -156,7 +156,7 @@ class Greeter(asyncio.Protocol):
 
 
 @on_loop
-async def test_who_waited_for_the_node_is_handed_over_with_their_tls(tls, authority):
+async def test_client_that_waited_for_recovery_keeps_its_tls_connection(tls, authority):
     async with door_with(tls) as (door, connect):
         reader, writer = await connect(GET, client_context(authority))
         assert (await reader.readline()).startswith(b"-LOADING")
@@ -166,7 +166,7 @@ async def test_who_waited_for_the_node_is_handed_over_with_their_tls(tls, author
 
 
 @on_loop
-async def test_handshakes_that_never_end_are_closed_and_logged_once(authority, monkeypatch):
+async def test_stalled_handshakes_are_closed_and_logged_once(authority, monkeypatch):
     monkeypatch.setattr("raftkv.tls.port.HANDSHAKE_S", 0.1)
     tls = node_tls(authority, log=(log := Mock()))
     async with door_with(tls) as (_, connect):
@@ -188,7 +188,7 @@ async def test_a_silent_client_stays_where_tls_is_optional(authority, monkeypatc
 
 
 @on_loop
-async def test_stalled_handshakes_make_room_for_new_ones(tls, authority, monkeypatch):
+async def test_stalled_handshakes_are_evicted_for_new_ones(tls, authority, monkeypatch):
     monkeypatch.setattr("raftkv.tls.port.HANDSHAKE_S", 600)
     monkeypatch.setattr("raftkv.server.connections.door.TURNED_AWAY_MAX", 0)
     async with door_with(tls) as (door, connect):
@@ -202,7 +202,7 @@ async def test_stalled_handshakes_make_room_for_new_ones(tls, authority, monkeyp
 # ------------------------------------------------------------------ members
 @contextlib.asynccontextmanager
 async def dialled(accepting, dialling):
-    """n2 dials n1, each with these wires."""
+    """Yield n1 and n2, where n2 dials n1, each using the given transport."""
     first = acceptor()
     first.links.wires = accepting
     first.links.set_members({})
@@ -216,7 +216,7 @@ async def dialled(accepting, dialling):
 @pytest.mark.parametrize("dialling", ["no", "optional", "yes"])
 @pytest.mark.parametrize("accepting", ["no", "optional", "yes"])
 @on_loop
-async def test_neighbouring_steps_of_a_change_over_understand_each_other(authority, accepting, dialling):
+async def test_adjacent_steps_of_a_rolling_tls_switch_interoperate(authority, accepting, dialling):
     wires = node_tls(authority, tls_peers=accepting).wires(), node_tls(authority, "n2", tls_peers=dialling).wires()
     async with dialled(*wires) as (first, second):
         if {accepting, dialling} == {"no", "yes"}:
@@ -240,7 +240,7 @@ async def test_neighbouring_steps_of_a_change_over_understand_each_other(authori
     ],
 )
 @on_loop
-async def test_only_its_own_certificate_makes_a_member(authority, mode, issued, said):
+async def test_member_must_present_its_own_certificate(authority, mode, issued, said):
     tls = node_tls(authority, tls_peers=mode)
     context = client_context(authority, issued and authority.issue(**issued))
     context.check_hostname = False
@@ -251,7 +251,7 @@ async def test_only_its_own_certificate_makes_a_member(authority, mode, issued, 
 
 @pytest.mark.parametrize("foreign", [False, True])
 @on_loop
-async def test_who_is_dialled_has_to_prove_it_too(authority, tmp_path, foreign):
+async def test_dialled_member_is_verified_too(authority, tmp_path, foreign):
     other = node_tls(Authority(tmp_path), tls_peers="optional") if foreign else node_tls(authority, "n3")
     async with dialled(other.wires(), node_tls(authority, "n2", tls_peers="optional").wires()) as (first, second):
         await second.reported("signed by no authority" if foreign else "needs the DNS name n1.")

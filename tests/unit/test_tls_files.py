@@ -1,4 +1,4 @@
-"""A node's TLS settings and files: what is refused with which words, and what happens when they change."""
+"""A node's TLS settings and files: validation errors, and reloading when the files change."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def authority(tmp_path):
     return Authority(tmp_path)
 
 
-def test_a_certificate_switches_all_ports_that_are_not_told_otherwise():
+def test_certificate_enables_tls_on_all_ports_by_default():
     def modes(**given):
         found = Settings(**given)
         return found.tls_clients, found.tls_peers, found.tls_http, found.tls_migrate
@@ -50,7 +50,7 @@ def test_a_certificate_switches_all_ports_that_are_not_told_otherwise():
         (ALL | {"tls_migrate": "optional"}, "one of no, yes"),
     ],
 )
-def test_settings_that_would_protect_less_than_they_seem_are_refused(given, said):
+def test_misleadingly_weak_tls_settings_are_rejected(given, said):
     with pytest.raises(ConfigError, match=said):
         Settings(**given)
 
@@ -81,7 +81,7 @@ def test_a_certificate_that_could_not_work_is_refused(authority, issued, said):
 
 
 def with_trust_settings(text, settings=""):
-    """As openssl x509 -trustout writes it; the settings are DER, in hex."""
+    """Return a certificate as ``openssl x509 -trustout`` writes it. ``settings`` is DER, in hex."""
     content = ssl.PEM_cert_to_DER_cert(text) + bytes.fromhex(settings)
     return ssl.DER_cert_to_PEM_cert(content).replace("CERTIFICATE", "TRUSTED CERTIFICATE")
 
@@ -131,7 +131,7 @@ def test_the_wrong_file_is_named(authority, tmp_path):
             loaded(**files | {name: tmp_path / path})
 
 
-def test_an_encrypted_key_asks_nobody_for_a_password(authority):
+def test_encrypted_key_does_not_prompt_for_a_password(authority):
     files = node_files(authority)
     key = files["tls_key_file"]
     form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(b"pw")
@@ -150,7 +150,7 @@ def looks(tls, count):
     return tls.context("clients")
 
 
-def test_a_swapped_link_is_followed_when_it_has_settled(tmp_path):
+def test_swapped_symlink_is_reloaded_after_two_polls(tmp_path):
     names = node_files(Authority(tmp_path / "old"), days=(-1, 5))
     node_files(Authority(tmp_path / "new"), days=(-1, 50))
     (tmp_path / "..data").symlink_to("old")
@@ -182,7 +182,7 @@ def test_bad_files_leave_the_old_ones_in_use_and_warn_once(authority, mishap):
     assert not tls.trouble
 
 
-def test_a_client_follows_its_files_too(authority):
+def test_client_reloads_its_files_too(authority):
     certificate, key = authority.issue("ada")
     contexts = Contexts(TlsOptions(ssl=True, ssl_ca_certs=authority.file, ssl_certfile=certificate, ssl_keyfile=key))
     old = contexts.current()
@@ -192,12 +192,12 @@ def test_a_client_follows_its_files_too(authority):
     assert contexts.current() is not old
 
 
-def test_a_client_that_is_given_certificates_does_not_speak_plain_text(authority):
+def test_client_with_certificates_refuses_plaintext(authority):
     with pytest.raises(ValueError, match="ssl: must be True"):
         RaftKV(["127.0.0.1:1"], ssl_ca_certs=authority.file)
 
 
-def test_the_small_authority_stays_and_keeps_its_keys_private(tmp_path):
+def test_dev_authority_is_reused_and_keeps_its_keys_private(tmp_path):
     for_this_machine(tmp_path, DOMAIN)
     first = (tmp_path / "ca.crt").read_text()
     assert loaded(**for_this_machine(tmp_path, DOMAIN), node_id="n7").port("peers")

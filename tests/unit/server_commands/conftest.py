@@ -1,4 +1,4 @@
-"""A node and a client that are made of plain values, and a harness that calls commands on them by name."""
+"""A fake node and client built from plain values, and a harness that runs commands against them by name."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import hiredis
 import pytest
 
 import raftkv.commands
-import raftkv.server.commands  # noqa: F401 -- both are imported for their declarations
+import raftkv.server.commands  # noqa: F401 -- both imports register commands
 from raftkv.commands.registry import Context, lookup
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
@@ -65,7 +65,7 @@ def make_peer(node_id: str, *, connected: bool = True, match_index: int = 0) -> 
 
 
 class FakeReplicator:
-    """Leads a cluster of three; tests replace ``state`` and read what was asked of it."""
+    """A fake leader of a three-node cluster. Tests replace ``state`` and inspect the recorded calls."""
 
     def __init__(self) -> None:
         self.state = ReplicationStatus(
@@ -90,7 +90,7 @@ class FakeReplicator:
         self.on_status: Callable[[], None] = lambda: None
         self.snapshot: OpenSnapshot | None = None
         self.snapshots: list[int] = []
-        """Indices that the next ones cover; when there are none, each covers all that was applied."""
+        """The indexes that the next snapshots will cover. When empty, a snapshot covers the applied index."""
         self.snapshots_taken = 0
 
     def status(self) -> ReplicationStatus:
@@ -101,7 +101,7 @@ class FakeReplicator:
         self.state = replace(self.state, **fields)
 
     def follow(self, leader_id: str) -> None:
-        """Become a follower of ``leader_id``; empty: no leader is known."""
+        """Become a follower of ``leader_id``, or a candidate if it is empty."""
         peers = {name: replace(peer, match_index=0) for name, peer in self.state.peers.items()}
         role = "follower" if leader_id else "candidate"
         self.change(role=role, leader_id=leader_id, peers=peers)
@@ -164,7 +164,9 @@ class FakeMachine:
 
 
 class FakeCalls:
-    """Other members that do what they are asked at once, except those that ``fail``; ``silent`` ones never answer."""
+    """Fake peers that complete calls immediately. Peers in ``fail`` return an error, and ``silent`` ones
+    never reply.
+    """
 
     def __init__(self) -> None:
         self.asked: list[tuple[str, str, int]] = []
@@ -181,7 +183,7 @@ class FakeCalls:
 
 
 class FakeReplicas(list):
-    """Nobody follows; ``copied`` are the clients that asked for a copy."""
+    """A fake with no Redis replicas. ``copied`` records the clients that requested a full sync."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -280,7 +282,7 @@ class Harness:
         self.node.change_settings(replace(self.node.settings, **settings))
 
     def call(self, *words: bytes, client: Client | None = None) -> Any:
-        """The reply to a command, as the connection would get it; raises what the command raises."""
+        """Run a command and return its reply. Errors from the command are raised."""
         client = client or self.client
         found = lookup(list(words))
         if found.scope == "data":
@@ -289,7 +291,7 @@ class Harness:
         return asyncio.run(_value(reply)) if inspect.isawaitable(reply) else reply
 
     def line(self, command: str) -> Any:
-        """:meth:`call` of words separated by spaces."""
+        """Like :meth:`call`, with the arguments given as one space-separated string."""
         return self.call(*command.encode().split(b" "))
 
 
@@ -318,7 +320,7 @@ def _answer(server: Harness, connection: socket.socket) -> None:
 
 @pytest.fixture
 def port(server: Harness) -> Iterator[int]:
-    """A port of loopback on which ``server`` answers real clients, without replication, one thread a connection."""
+    """A loopback port on which ``server`` serves real clients, with one thread per connection and no replication."""
     listener = socket.create_server(("127.0.0.1", 0))
 
     def accept() -> None:

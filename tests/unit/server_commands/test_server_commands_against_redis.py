@@ -1,6 +1,6 @@
-"""What is deterministic of the server commands is, byte for byte, what redis-server answers; the table says what it says.
+"""Compares the deterministic replies and the declarations of server commands with redis-server's.
 
-Each line goes to a fresh connection on both sides. What raftkv does differently on purpose is listed with its reason.
+Each line is sent on a fresh connection to both sides. Deliberate differences are listed with their reasons.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def redis_port() -> Iterator[int]:
 
 
 def ask(port: int, *commands: list[bytes]) -> list[bytes]:
-    """The raw replies of redis-server to commands on one connection."""
+    """Send commands to redis-server on one connection and return the raw replies."""
     replies = []
     with socket.create_connection(("127.0.0.1", port), timeout=10) as connection:
         for argv in commands:
@@ -113,7 +113,7 @@ def lines() -> list[str]:
 
 
 def unordered(value: object) -> object:
-    """Sets and maps have no order of their own on the wire."""
+    """Normalize a reply for comparison, because sets and maps have no defined order on the wire."""
     if isinstance(value, list):
         made = [unordered(one) for one in value]
         return sorted(made) if all(isinstance(one, bytes) for one in made) else made
@@ -166,8 +166,8 @@ def test_declarations(redis_port, one):
         assert {category.encode() for category in ours[6]} == set(theirs[6])
 
 
-def test_where_the_keys_are_and_how_they_are_used(redis_port):
-    """For routers and proxies: the ninth element of COMMAND INFO, without Redis' notes."""
+def test_key_specs_match_redis(redis_port):
+    """Routers and proxies use the key specs, the ninth element of COMMAND INFO. Redis' notes are ignored."""
 
     def specs(entry):
         return [{**dict(zip(one[::2], one[1::2], strict=True)), b"notes": b""} for one in entry[8]]
@@ -187,6 +187,6 @@ def test_where_the_keys_are_and_how_they_are_used(redis_port):
     assert compared > 150
 
 
-def test_each_command_of_redis_is_here_or_says_what_to_use_instead(redis_port):
+def test_every_redis_command_is_supported_or_names_an_alternative(redis_port):
     theirs = {name.decode().upper().replace("|", " ") for name in parsed(ask(redis_port, [b"COMMAND", b"LIST"])[0])}
     assert theirs - {one.full_name for one in with_subcommands(all_commands())} == set(INSTEAD)

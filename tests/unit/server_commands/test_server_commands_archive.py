@@ -1,4 +1,4 @@
-"""INFO persistence of a node that archives."""
+"""The archive fields of INFO persistence."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ def fields(server):
     return dict(row.split(":", 1) for row in rows if row.startswith("archive_"))
 
 
-def test_without_an_archive_it_says_so(server):
+def test_info_reports_a_disabled_archive(server):
     assert fields(server) == {"archive_enabled": "0"}
 
 
-def test_how_far_the_archive_is_and_what_is_wrong_with_it(server):
+def test_info_reports_archive_progress_and_errors(server):
     now = server.node.clock.monotonic()
     state = ArchiveState(
         run=2, index=90, base_index=50, behind_since=now - 3, error="disk full\r\nreally", failures=3, gaps=1

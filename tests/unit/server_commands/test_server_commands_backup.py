@@ -1,4 +1,4 @@
-"""RAFT.BACKUP: what a backup covers, and what is answered when there is nothing to hand out."""
+"""RAFT.BACKUP: which writes a backup covers, and the errors when no snapshot is available."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ class SnapshotFile:
 
 @pytest.fixture
 def replicator(server):
-    """Applied entry 99, snapshot of entry 4."""
+    """A replicator with applied index 99 and a snapshot at index 4."""
     found = server.node.replicator
     found.snapshot = OpenSnapshot(4, 2, 100, SnapshotFile())
     return found
 
 
-def test_it_covers_all_that_was_acknowledged(server, replicator):
+def test_backup_covers_all_acknowledged_writes(server, replicator):
     reply = server.line("RAFT.BACKUP BEGIN")
     assert replicator.snapshots_taken == 1
     assert reply == {
@@ -41,33 +41,33 @@ def test_it_covers_all_that_was_acknowledged(server, replicator):
     }  # fmt: skip
 
 
-def test_a_snapshot_that_covers_it_already_is_not_written_again(server, replicator):
+def test_up_to_date_snapshot_is_reused(server, replicator):
     replicator.change(snapshot_index=99)
     server.line("RAFT.BACKUP BEGIN")
     assert replicator.snapshots_taken == 0
 
 
-def test_one_that_was_under_way_and_began_too_early_does_not_count(server, replicator):
+def test_snapshot_that_started_too_early_is_retried(server, replicator):
     replicator.snapshots = [98]
     assert server.line("RAFT.BACKUP BEGIN")[b"index"] == 99
     assert replicator.snapshots_taken == 2
 
 
-def test_without_a_snapshot_that_covers_it_there_is_no_backup(server, replicator):
+def test_backup_fails_without_a_recent_enough_snapshot(server, replicator):
     replicator.snapshots = [98, 98, 98]
     with pytest.raises(NoLeaderError, match="no snapshot of entry 99 came about"):
         server.line("RAFT.BACKUP BEGIN")
     assert len(server.node.backups) == 0
 
 
-def test_without_a_leader_only_a_stale_one_is_to_be_had(server, replicator):
+def test_only_a_stale_backup_is_available_without_a_leader(server, replicator):
     replicator.barrier_error = NoLeaderError("no leader")
     with pytest.raises(NoLeaderError, match="no leader"):
         server.line("RAFT.BACKUP BEGIN")
     assert server.line("RAFT.BACKUP BEGIN stale")[b"index"] == 4
 
 
-def test_a_snapshot_that_fails_says_why(server, replicator):
+def test_snapshot_failure_is_reported(server, replicator):
     replicator.snapshot_error = RaftKVError("the disk is full")
     with pytest.raises(RaftKVError, match="the disk is full"):
         server.line("RAFT.BACKUP BEGIN")
@@ -78,7 +78,7 @@ def test_no_snapshot_at_all(server):
         server.line("RAFT.BACKUP BEGIN STALE")
 
 
-def test_pieces_and_the_end(server, replicator):
+def test_read_chunks_and_end(server, replicator):
     server.line("RAFT.BACKUP BEGIN")
     file = replicator.snapshot.file
     assert server.line("RAFT.BACKUP READ 1 90 20") == bytes(range(90, 100))
@@ -92,7 +92,7 @@ def test_pieces_and_the_end(server, replicator):
 @pytest.mark.parametrize(
     "line", ["BEGIN FRESH", "BEGIN STALE STALE", "READ 1 -1 5", "READ 1 0 x", "READ x 0 5", "END 2"]
 )
-def test_what_makes_no_sense_is_refused(server, replicator, line):
+def test_invalid_arguments_are_rejected(server, replicator, line):
     with pytest.raises(CommandError):
         server.line(f"RAFT.BACKUP {line}")
 
@@ -104,10 +104,10 @@ def test_too_many_at_once(server, replicator):
         server.line("RAFT.BACKUP BEGIN STALE")
 
 
-def test_a_snapshot_that_cannot_be_opened_is_said(server, replicator, monkeypatch):
+def test_unopenable_snapshot_is_reported(server, replicator, monkeypatch):
     def refused():
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(replicator, "open_snapshot", refused)
-    with pytest.raises(CommandError, match="cannot be opened: Too many open files; ask another node"):
+    with pytest.raises(CommandError, match="cannot be opened: Too many open files; try another node"):
         server.line("RAFT.BACKUP BEGIN")

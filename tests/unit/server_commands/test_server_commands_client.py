@@ -1,4 +1,4 @@
-"""CLIENT: about the caller, and about others."""
+"""CLIENT sub-commands, on the calling connection and on other connections."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ class TestKill:
         assert server.closed == killed
         assert not server.client.closing
 
-    def test_skipme_no_kills_the_caller_after_its_answer(self, server):
+    def test_skipme_no_kills_the_caller_after_its_reply(self, server):
         assert server.line("CLIENT KILL TYPE normal SKIPME no") == 3
         assert server.closed == [2, 3]
         assert server.client.closing

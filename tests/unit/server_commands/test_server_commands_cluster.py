@@ -1,4 +1,4 @@
-"""What cluster and Sentinel clients are told: by a leader, by a follower, with a member away, without a leader."""
+"""The topology reported to cluster and Sentinel clients: by a leader or follower, with a member down, or leaderless."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def lines(reply) -> list[str]:
 
 
 class TestOneMaster:
-    """The default: a client that asks every master for all keys gets each of them once."""
+    """The default topology, in which a client that scans every master sees each key once."""
 
     def test_the_leader_owns_every_slot(self, server):
         assert server.line("CLUSTER SLOTS") == [[0, 16383, entry(7379, N1), entry(7380, N2), entry(7381, N3)]]
@@ -34,7 +34,7 @@ class TestOneMaster:
         server.node.replicator.follow("n3")
         assert server.line("CLUSTER SLOTS") == [[0, 16383, entry(7381, N3), entry(7379, N1), entry(7380, N2)]]
 
-    def test_a_node_that_reaches_no_leader_names_itself(self, server):
+    def test_node_without_a_reachable_leader_advertises_itself(self, server):
         server.node.replicator.follow("")
         assert server.line("CLUSTER SLOTS") == [[0, 16383, entry(7379, N1), entry(7380, N2), entry(7381, N3)]]
         server.node.replicator.follow("n2")
@@ -57,14 +57,14 @@ class TestAllMasters:
         ]
         assert not server.client.redirect
 
-    def test_followers_tell_the_same(self, server):
+    def test_followers_report_the_same_map(self, server):
         before = server.line("CLUSTER SLOTS")
         server.node.replicator.follow("n2")
         assert server.line("CLUSTER SLOTS") == before
         server.node.replicator.follow("")
         assert server.line("CLUSTER SLOTS") == before
 
-    def test_a_member_that_is_away_owns_nothing(self, server):
+    def test_disconnected_member_owns_no_slots(self, server):
         server.node.replicator.disconnect("n2")
         assert [row[:2] for row in server.line("CLUSTER SLOTS")] == [[0, 8191], [8192, 16383]]
         assert lines(server.line("CLUSTER NODES"))[1].endswith("master,fail? - 0 1699999999623 7 disconnected")
@@ -100,7 +100,7 @@ class TestMoved:
         server.set(redirect="moved")
 
     @pytest.mark.parametrize("question", ["SLOTS", "NODES", "SHARDS"])
-    def test_whoever_asks_for_the_map_is_redirected(self, server, question):
+    def test_client_that_fetches_the_map_gets_redirects(self, server, question):
         server.line(f"CLUSTER {question}")
         assert server.client.redirect
 
@@ -122,7 +122,7 @@ class TestMoved:
             (N1.encode(), b"master"), (N2.encode(), b"replica"), (N3.encode(), b"replica"),
         ]  # fmt: skip
 
-    def test_the_health_of_a_node_that_is_down_is_the_word_of_redis_program(self, server):
+    def test_down_node_has_health_fail_as_in_redis(self, server):
         server.node.replicator.disconnect("n2")
         (shard,) = server.line("CLUSTER SHARDS")
         assert [node[b"health"] for node in shard[b"nodes"]] == [b"online", b"fail", b"online"]
@@ -133,14 +133,14 @@ class TestMoved:
         with pytest.raises(CommandError, match="The specified node is not a master"):
             server.line(f"CLUSTER SLAVES {N2}")
 
-    def test_without_a_leader_nobody_owns_anything(self, server):
+    def test_no_slots_are_owned_without_a_leader(self, server):
         server.node.replicator.follow("")
         assert server.line("CLUSTER SLOTS") == []
         assert server.line("CLUSTER SHARDS") == []
         assert all(" - 0 " in line for line in lines(server.line("CLUSTER NODES")))
 
 
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])  # each example sets all that it reads
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])  # each example sets all the state that it reads
 @given(
     away=st.sets(st.sampled_from(["n2", "n3"])), leader=st.sampled_from(["n1", "n2", "n3", ""]),
     way=st.sampled_from([("moved", "leader"), ("forward", "leader"), ("forward", "all")]),
@@ -242,7 +242,7 @@ class TestSentinel:
         server.node.replicator.disconnect("n2")
         assert server.line("SENTINEL MASTER raftkv")[b"flags"] == b"s_down,master,disconnected"
 
-    def test_replicas_are_the_others(self, server):
+    def test_replicas_are_the_non_leading_voters(self, server):
         found = server.line("SENTINEL REPLICAS raftkv")
         assert [(state[b"name"], state[b"flags"]) for state in found] == [
             (b"127.0.0.1:7380", b"slave"), (b"127.0.0.1:7381", b"slave"),

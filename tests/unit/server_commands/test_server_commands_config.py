@@ -1,4 +1,4 @@
-"""CONFIG: tools' names, secrets, and changes that are all made or none."""
+"""CONFIG: the names that Redis tools use, hidden secrets, and atomic changes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_get_by_patterns(server):
     assert server.line("CONFIG GET nope") == {}
 
 
-def test_get_what_tools_ask_for(server):
+def test_get_settings_that_redis_tools_request(server):
     assert server.line("CONFIG GET save appendonly appendfsync databases maxmemory maxmemory-policy") == {
         b"appendonly": b"yes", b"appendfsync": b"always", b"save": b"", b"databases": b"16", b"maxmemory": b"0",
         b"maxmemory-policy": b"noeviction",
@@ -44,7 +44,7 @@ def test_set_a_password_that_then_is_required(server):
     assert server.node.settings.requirepass == ""
 
 
-def test_setting_what_is_fixed_to_what_it_is_is_no_error(server):
+def test_setting_an_immutable_setting_to_its_current_value_succeeds(server):
     before = server.node.settings
     assert server.call(b"CONFIG", b"SET", b"save", b"", b"appendonly", b"yes") == "OK"
     assert server.node.settings == before
@@ -88,6 +88,6 @@ def test_resetstat(server):
     assert (server.node.resets, server.node.clients.total_rejected) == (1, 0)
 
 
-def test_rewrite_says_why_not(server):
+def test_rewrite_explains_why_it_is_unsupported(server):
     with pytest.raises(CommandError, match="CONFIG REWRITE is not supported: change the file"):
         server.line("CONFIG REWRITE")

@@ -1,4 +1,4 @@
-"""PING to QUIT, AUTH and HELLO, and the transaction commands that only change the connection."""
+"""Connection commands, including AUTH and HELLO, and the transaction commands that only change connection state."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class TestAuth:
         server.client.authenticated = False
 
     @pytest.mark.parametrize("line", ["AUTH s3cret", "AUTH default s3cret", "HELLO 2 AUTH default s3cret"])
-    def test_the_right_password_opens(self, server, line):
+    def test_right_password_authenticates(self, server, line):
         server.line(line)
         assert server.client.authenticated
 
@@ -77,7 +77,7 @@ class TestAuth:
         "line",
         ["AUTH s3cre", "AUTH s3cret2", "AUTH other s3cret", "AUTH *** ", "AUTH ***", "HELLO 3 AUTH default wrong"],
     )
-    def test_a_wrong_one_does_not(self, server, line):
+    def test_wrong_password_is_rejected(self, server, line):
         with pytest.raises(AuthError, match="WRONGPASS"):
             server.line(line)
         assert not server.client.authenticated
@@ -99,11 +99,11 @@ class TestAuth:
         assert not server.client.authenticated
 
 
-def test_without_a_password_any_opens_default(server):
+def test_any_password_authenticates_a_nopass_default_user(server):
     assert server.line("AUTH default anything") == "OK"
 
 
-def test_hello_tells_who_answers(server):
+def test_hello_describes_the_server(server):
     assert server.line("HELLO") == {
         b"server": b"redis", b"version": b"7.0.0", b"proto": 2, b"id": 1, b"mode": b"cluster", b"role": b"master",
         b"modules": [], b"raftkv_version": b"0.1.0",
@@ -122,7 +122,7 @@ def test_hello_refuses_a_bad_name_before_it_changes_the_protocol(server):
     assert server.client.proto == 2
 
 
-def test_reset_brings_back_the_first_state(server):
+def test_reset_restores_the_initial_state(server):
     client = server.client
     server.line("MULTI")
     client.name, client.db, client.proto, client.reply_on, client.readonly = "x", 3, 3, False, True
@@ -134,7 +134,7 @@ def test_reset_brings_back_the_first_state(server):
     assert client.authenticated
 
 
-def test_read_chooses_how_fresh_reads_are_and_reset_undoes_it(server):
+def test_read_sets_the_consistency_level_and_reset_restores_it(server):
     assert server.line("READ") == "linearizable"
     assert b" read=" not in server.line("CLIENT INFO").text, "go-redis knows no such field"
     assert b" read=linearizable" in server.line("CLIENT LIST").text
@@ -148,7 +148,7 @@ def test_read_chooses_how_fresh_reads_are_and_reset_undoes_it(server):
     assert server.line("READ") == "linearizable"
 
 
-def test_a_token_is_what_is_applied_behind_a_barrier(server):
+def test_token_is_the_applied_index_after_a_read_barrier(server):
     assert server.line("RAFT.TOKEN") == 99
     server.node.replicator.barrier_error = NoLeaderError("none")
     with pytest.raises(NoLeaderError):
@@ -178,7 +178,7 @@ class TestTransactions:
         assert server.line("UNWATCH") == "OK"
         assert not server.client.watches
 
-    def test_what_the_connection_runs_says_so(self, server):
+    def test_commands_run_by_the_connection_raise_if_called_directly(self, server):
         with pytest.raises(InvariantError, match="connection runs it"):
             server.line("WATCH k")
         server.line("MULTI")

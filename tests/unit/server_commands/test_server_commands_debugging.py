@@ -1,4 +1,4 @@
-"""DEBUG, LOLWUT, what only tells, and what there is instead of commands that make no sense here."""
+"""DEBUG, LOLWUT, and the alternatives suggested for unsupported Redis commands."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_replies_of_each_type(server, kind, reply, proto):
     assert server.line(f"DEBUG PROTOCOL {kind}") == reply
 
 
-def test_sleep_takes_its_time(server):
+def test_sleep_delays_its_reply(server):
     started = time.monotonic()
     assert server.line("DEBUG SLEEP 0.05") == "OK"
     assert time.monotonic() - started >= 0.05
@@ -51,14 +51,14 @@ def test_refusals(server, line, error):
         server.line(line)
 
 
-def test_lolwut_says_which_version_this_is(server):
+def test_lolwut_shows_the_version(server):
     drawn = server.line("LOLWUT VERSION 5").text.decode()
     assert drawn.count("*") == 3**4
     assert "raftkv ver. " in drawn
 
 
 @pytest.mark.parametrize("name", INSTEAD)
-def test_what_is_not_here_says_what_to_use(name):
+def test_unsupported_command_names_an_alternative(name):
     words = name.lower().encode().split()
     container = TABLE.get(words[0])
     assert container is None or words[1] not in container.subcommands

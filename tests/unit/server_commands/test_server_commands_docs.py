@@ -1,4 +1,4 @@
-"""docs/commands.md comes from the table of commands; so does HELP, and every command that is declared is in it."""
+"""docs/commands.md and the HELP replies are generated from the command table and include every declared command."""
 
 from __future__ import annotations
 

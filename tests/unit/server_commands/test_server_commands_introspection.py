@@ -1,4 +1,4 @@
-"""COMMAND and ACL: the forms were compared with redis-server 7.0 (tests/integration does it again, where it is installed)."""
+"""COMMAND and ACL replies. The formats come from redis-server 7.0, and other tests compare them with a live server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real clients read the replies: redis-py in both protocols, and redis-cli where it is installed."""
+"""Real clients can parse the replies: redis-py in both protocols, and redis-cli if it is installed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""RAFT.MEMBERS and its changes, and what a node tells of learners, of its removal, and before it was added."""
+"""Membership commands, and how a node reports learners, its own removal, and waiting to be added."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LEARNER = PeerStatus(
 
 @pytest.fixture
 def with_learner(server):
-    """n4 is a learner that takes the place of n2."""
+    """A cluster in which the learner n4 is replacing n2."""
     replicator = server.node.replicator
     replicator.change(peers={**replicator.state.peers, "n4": LEARNER}, configuration_index=42, changing=True)
     return server
@@ -27,7 +27,7 @@ def with_learner(server):
 
 @pytest.fixture
 def removed(server):
-    """This node was removed, and knows it."""
+    """A node that knows it has been removed from the cluster."""
     server.node.replicator.follow("")
     server.node.replicator.change(voter=False, is_member=False, halted="this node was removed", leader_id="")
     return server
@@ -51,14 +51,14 @@ class TestMembers:
             b"supported_version": 4, b"max_cluster_version": 3,
         }  # fmt: skip
 
-    def test_a_follower_does_not_know_how_far_the_others_are(self, with_learner):
+    def test_follower_does_not_know_the_lag_of_its_peers(self, with_learner):
         with_learner.node.replicator.follow("n3")
         members = with_learner.line("RAFT.MEMBERS")[b"members"]
         assert [(one[b"role"], one[b"lag"]) for one in members] == [
             (b"follower", -1), (b"follower", -1), (b"leader", -1), (b"learner", -1),
         ]  # fmt: skip
 
-    def test_nodes_tells_who_votes(self, with_learner):
+    def test_nodes_shows_the_voters(self, with_learner):
         found = with_learner.line("RAFT.NODES")
         assert [(one[b"role"], one[b"voter"]) for one in found] == [
             (b"leader", 1), (b"follower", 1), (b"follower", 1), (b"learner", 0),
@@ -86,7 +86,7 @@ class TestChanges:
             ("RAFT.PROMOTE n4", Promote("n4")),
         ],
     )
-    def test_are_ordered_by_the_leader(self, server, line, change):
+    def test_changes_are_proposed_by_the_leader(self, server, line, change):
         assert server.line(line) == "OK"
         assert server.node.replicator.changes == [change]
 
@@ -102,7 +102,7 @@ class TestChanges:
             ("RAFT.TRANSFER n9", "No member with the id 'n9'; the members are: n1, n2, n3"),
         ],
     )
-    def test_what_makes_no_sense_is_refused_before_anything_is_ordered(self, server, line, told):
+    def test_invalid_change_is_rejected_before_it_is_proposed(self, server, line, told):
         with pytest.raises(CommandError, match=told):
             server.line(line)
         assert not server.node.replicator.changes
@@ -118,11 +118,11 @@ class TestChanges:
         with pytest.raises(NoLeaderError, match="knows nobody who does"):
             server.line(line)
 
-    def test_a_removed_node_says_that_it_was(self, removed):
+    def test_removed_node_reports_its_removal(self, removed):
         with pytest.raises(NodeStoppedError, match="this node was removed"):
             removed.line("RAFT.REMOVE n2")
 
-    def test_a_refusal_of_the_core_is_passed_on(self, server):
+    def test_rejection_from_the_raft_core_is_returned(self, server):
         server.node.replicator.change_error = BusyError("another membership change is not committed yet; one at a time")
         with pytest.raises(BusyError, match="TRYAGAIN another membership change"):
             server.line("RAFT.REMOVE n2")
@@ -137,7 +137,7 @@ class TestChanges:
 
 class TestLearners:
     @pytest.mark.parametrize("redirect", ["forward", "moved"])
-    def test_own_no_slots_and_answer_for_none(self, with_learner, redirect):
+    def test_learners_own_and_serve_no_slots(self, with_learner, redirect):
         with_learner.set(redirect=redirect)
         ports = {node[1] for shard in with_learner.line("CLUSTER SLOTS") for node in shard[2:]}
         assert ports == {7379, 7380, 7381}
@@ -150,7 +150,7 @@ class TestLearners:
         health = {node[b"port"]: node[b"health"] for shard in shards for node in shard[b"nodes"]}
         assert health == {7379: b"online", 7380: b"online", 7381: b"online", 7382: b"loading"}
 
-    def test_are_no_sentinels_and_do_not_count_for_their_quorum(self, with_learner):
+    def test_learners_are_not_sentinels_and_do_not_count_toward_the_quorum(self, with_learner):
         replicator = with_learner.node.replicator
         replicator.change(peers={**replicator.state.peers, "n5": replace(LEARNER, node_id="n5")})
         assert len(with_learner.line("SENTINEL SENTINELS raftkv")) == 2
@@ -162,7 +162,7 @@ class TestLearners:
         with pytest.raises(CommandError, match="NOQUORUM 1 usable"):
             with_learner.line("SENTINEL CKQUORUM raftkv")
 
-    def test_hold_nothing_for_wait(self, with_learner):
+    def test_learners_do_not_count_for_wait(self, with_learner):
         replicator = with_learner.node.replicator
         peers = {
             name: replace(one, match_index=100 if name == "n4" else 0) for name, one in replicator.state.peers.items()
@@ -172,8 +172,8 @@ class TestLearners:
         replicator.change(peers={name: replace(one, match_index=100) for name, one in peers.items()})
         assert with_learner.line("WAIT 9 0") == 2, "it does not wait for the learner"
 
-    def test_that_just_became_voters_say_nothing_of_what_was_committed_before(self, with_learner):
-        """Three voters became four: an entry of before is on two of them, until the change is committed."""
+    def test_uncommitted_promotion_does_not_raise_the_wait_count(self, with_learner):
+        """Three voters become four. Until the change commits, an earlier entry is guaranteed on only two of them."""
         replicator = with_learner.node.replicator
         peers = {name: replace(one, voter=True, match_index=0) for name, one in replicator.state.peers.items()}
         replicator.change(peers=peers, changing=True)
@@ -191,14 +191,14 @@ class TestLearners:
 
 
 class TestNoMember:
-    def test_a_removed_node_sends_clients_to_the_others(self, removed):
+    def test_removed_node_directs_clients_to_the_remaining_members(self, removed):
         ports = {node[1] for shard in removed.line("CLUSTER SLOTS") for node in shard[2:]}
         assert ports == {7380, 7381}
         [own] = [one for one in removed.line("CLUSTER NODES").text.decode().splitlines() if "myself" in one]
         assert own.split()[2] == "myself,slave,nofailover,fail"
         assert removed.line("RAFT.STATUS members voters learners") == {b"members": 2, b"voters": 2, b"learners": 0}
 
-    def test_one_that_waits_to_be_added_knows_nobody(self, server):
+    def test_node_waiting_to_be_added_knows_no_members(self, server):
         server.node.replicator.change(role="follower", leader_id="", voter=False, is_member=False, peers={})
         assert server.line("CLUSTER SLOTS") == []
         assert server.line("RAFT.STATUS members voter") == {b"members": 0, b"voter": 0}

@@ -1,4 +1,4 @@
-"""INFO, ROLE, WAIT, RAFT.*, snapshots, SLOWLOG, LATENCY, MEMORY: what a node says of itself, as leader and as follower."""
+"""INFO, ROLE, WAIT, RAFT.*, snapshots, SLOWLOG, LATENCY and MEMORY, on a leader and on a follower."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ class TestInfo:
         assert (shown["redis_version"], shown["raftkv_version"], shown["redis_mode"]) == ("7.0.0", "0.1.0", "cluster")
         assert (shown["uptime_in_seconds"], shown["tcp_port"], shown["run_id"]) == ("100", "7379", "f" * 40)
 
-    def test_a_node_that_hides_its_cluster(self, server):
-        """What clients look at before they use databases, or keys of several slots."""
+    def test_cluster_mode_disabled(self, server):
+        """Clients check these fields before they use other databases or multi-slot commands."""
         server.node.settings = replace(server.node.settings, cluster_enabled=False)
         assert fields(server.line("INFO server"))["redis_mode"] == "standalone"
         assert server.line("INFO cluster").text == b"# Cluster\r\ncluster_enabled:0\r\n"
@@ -109,7 +109,7 @@ class TestInfo:
     @pytest.mark.parametrize(
         ("fsync", "loss"), [("always", "nothing"), ("everysec", "the last second"), ("no", "acknowl")]
     )
-    def test_persistence_says_what_can_be_lost(self, server, fsync, loss):
+    def test_persistence_reports_what_can_be_lost(self, server, fsync, loss):
         server.set(fsync=fsync)
         shown = fields(server.line("INFO persistence"))
         assert (shown["fsync_policy"], shown["rdb_changes_since_last_save"]) == (fsync, "95")
@@ -127,7 +127,7 @@ class TestInfo:
         assert b"s3cret" not in shown
         assert b"p33r" not in shown
 
-    def test_percentiles_of_nothing(self):
+    def test_percentile_without_calls_is_zero(self):
         assert percentile_us(CommandStatistics(calls=0, micros=0), 99) == 0
 
 
@@ -169,7 +169,7 @@ class TestWait:
         assert server.line("WAIT 2 60000") == 2
         assert len(asked) == 3
 
-    def test_more_than_there_are_does_not_wait_for_ever(self, server):
+    def test_requesting_more_followers_than_exist_does_not_block_forever(self, server):
         peers = {name: replace(peer, match_index=100) for name, peer in server.node.replicator.state.peers.items()}
         server.node.replicator.change(peers=peers)
         assert server.line("WAIT 9 0") == 2
@@ -216,23 +216,23 @@ class TestRaft:
         status = server.line("RAFT.STATUS")
         assert (status[b"role"], status[b"leader"], status[b"leader_id"]) == (b"candidate", b"", b"")
 
-    def test_snapshot_answers_its_index(self, server):
+    def test_snapshot_returns_its_index(self, server):
         assert server.line("RAFT.SNAPSHOT") == 99
 
 
 class TestSnapshots:
-    def test_lastsave_is_the_start_until_there_is_one(self, server):
+    def test_lastsave_is_the_start_time_until_the_first_save(self, server):
         assert server.line("LASTSAVE") == 1_699_999_900
         assert server.line("SAVE") == "OK"
         assert server.line("LASTSAVE") == 1_700_000_000
         assert fields(server.line("INFO persistence"))["rdb_saves"] == "1"
 
-    def test_a_clock_that_is_set_does_not_move_lastsave(self, server):
-        """Whoever waits for BGSAVE polls it until it changes."""
+    def test_clock_change_does_not_move_lastsave(self, server):
+        """Clients wait for BGSAVE by polling LASTSAVE until it changes."""
         server.node.clock.now_ms += 3_600_000
         assert server.line("LASTSAVE") == 1_699_999_900
 
-    def test_a_halted_node_begins_none(self, server):
+    def test_halted_node_starts_no_snapshot(self, server):
         server.node.saves.scheduled = "save"
         server.node.replicator.change(halted="entry 7 is damaged")
         for line in ("SAVE", "BGSAVE", "BGREWRITEAOF", "COMPACT", "RAFT.SNAPSHOT"):
@@ -251,7 +251,7 @@ class TestSnapshots:
         server.node.replicator.waiting_snapshots.pop()(99, None)
         assert fields(server.line("INFO persistence"))["rdb_bgsave_in_progress"] == "0"
 
-    def test_a_snapshot_that_nobody_asked_for_counts_as_one_under_way(self, server):
+    def test_automatic_snapshot_counts_as_a_save_in_progress(self, server):
         server.node.replicator.change(saving_s=3.7)
         with pytest.raises(CommandError, match="Background save already in progress"):
             server.line("BGSAVE")
@@ -284,7 +284,7 @@ class TestSnapshots:
         node.saves.step()
         assert not replicator.waiting_snapshots
 
-    def test_a_failure_is_told_and_shown(self, server):
+    def test_failure_is_returned_and_shown_in_info(self, server):
         server.node.replicator.snapshot_error = BusyError("disk full")
         with pytest.raises(BusyError, match="disk full"):
             server.line("SAVE")
@@ -299,7 +299,7 @@ class TestSnapshots:
 
 
 class TestPersistence:
-    def test_info_says_what_is_on_disk(self, server):
+    def test_info_reports_the_on_disk_state(self, server):
         server.node.replicator.change(synced_index=95)
         shown = fields(server.line("INFO persistence"))
         assert {name: shown[name] for name in shown if name.startswith(("log_", "snapshot_"))} == {
@@ -343,7 +343,7 @@ class TestPersistence:
         assert everywhere[b"n2"] == {b"index": 90, b"first_index": 80, b"freed_bytes": 4096}
         assert str(everywhere[b"n3"]) == "TRYAGAIN away"
 
-    def test_sync_is_a_copy_for_who_plays_a_replica_or_manages_a_cluster(self, server):
+    def test_sync_sends_a_full_copy_after_replconf_or_cluster_nodes(self, server):
         for line in ("REPLCONF listening-port 6379 capa eof", "CLUSTER NODES"):
             assert server.line("SYNC") == 101
             server.line(line)
@@ -353,7 +353,7 @@ class TestPersistence:
             server.line("RESET")
         assert not server.node.replicas.copied
 
-    def test_replconf_says_what_a_replica_wants(self, server):
+    def test_replconf_records_the_replica_options(self, server):
         assert server.line("REPLCONF listening-port 6380 ip-address 10.0.0.1 capa eof capa psync2") == "OK"
         assert server.line("REPLCONF rdb-only 1") == "OK"
         assert server.line("REPLCONF ack 77") == b"", "which Redis does not read"
@@ -365,24 +365,24 @@ class TestPersistence:
 
 
 class TestWaitaof:
-    def test_it_counts_this_node_and_the_others(self, server):
+    def test_counts_this_node_and_its_peers(self, server):
         assert server.line("WAITAOF 1 1 0")[0] == 1
         assert server.line("WAITAOF 0 9 0") == [1, 2]
         assert not server.client.blocked
 
-    def test_nobody_is_asked_for_nothing(self, server):
+    def test_zero_counts_trigger_no_fsync(self, server):
         server.node.replicator.change(synced_index=10)
         assert server.line("WAITAOF 0 0 0") == [0, 0]
         assert (server.node.calls.asked, server.node.replicator.syncs) == ([], [])
 
-    def test_in_time_it_says_how_far_it_came(self, server):
+    def test_timeout_returns_the_counts_reached(self, server):
         server.node.calls.silent = {"n2", "n3"}
         server.node.replicator.hold_syncs = True
         assert server.line("WAITAOF 1 1 20") == [0, 0]
         server.node.calls.silent = {"n3"}
         assert server.line("WAITAOF 0 2 20") == [1, 1]
 
-    def test_a_member_that_failed_is_asked_again(self, server):
+    def test_failed_member_is_retried(self, server):
         server.node.calls.fail = {"n2": BusyError("behind"), "n3": BusyError("behind")}
         server.node.replicator.on_status = lambda: (
             server.node.calls.fail.clear() if len(server.node.calls.asked) > 3 else None
@@ -394,8 +394,8 @@ class TestWaitaof:
         server.node.replicator.change(peers={**peers, "n3": replace(peers["n3"], voter=False)})
         assert server.line("WAITAOF 1 2 0") == [1, 1]
 
-    def test_a_voter_that_was_repaired_meanwhile_is_asked_again(self, server):
-        """What it had synced is gone with its disk."""
+    def test_voter_repaired_during_the_wait_is_asked_again(self, server):
+        """The voter lost its synced entries together with its disk."""
         replicator, calls = server.node.replicator, server.node.calls
         peers, looks = replicator.state.peers, []
         calls.fail = {"n3": BusyError("behind")}
@@ -411,7 +411,7 @@ class TestWaitaof:
         assert server.line("WAITAOF 0 2 5000")[1] == 2
         assert calls.asked.count(("n2", "sync", 99)) == 2
 
-    def test_a_failed_log_is_told(self, server):
+    def test_log_failure_is_returned(self, server):
         server.node.replicator.sync_error = NodeStoppedError("EIO")
         with pytest.raises(NodeStoppedError, match="EIO"):
             server.line("WAITAOF 1 0 0")
@@ -491,7 +491,7 @@ def test_process_usage_is_read_from_proc(tmp_path):
 
 
 class TestAlarms:
-    def test_list_shows_what_stands(self, server):
+    def test_list_shows_active_alarms(self, server):
         assert server.line("RAFT.ALARM LIST") == []
         server.node.machine.alarms.raise_("n2", "NOSPACE", "none is free", 7)
         assert server.line("RAFT.ALARM LIST") == [
@@ -499,7 +499,7 @@ class TestAlarms:
         ]
         assert server.line("RAFT.STATUS")[b"alarms"] == [b"n2 NOSPACE: none is free"]
 
-    def test_clear_is_ordered(self, server):
+    def test_clear_is_replicated(self, server):
         orders = []
         server.node.order_alarm = lambda words, done: (orders.append(words), done(1, None))
         assert server.line("RAFT.ALARM CLEAR n2 nospace") == 1
@@ -508,12 +508,12 @@ class TestAlarms:
     @pytest.mark.parametrize(
         ("line", "error"),
         [
-            ("RAFT.ALARM CLEAR n2 CORRUPT", "ERR no kind of alarm is called 'CORRUPT'; there is: NOSPACE"),
+            ("RAFT.ALARM CLEAR n2 CORRUPT", "ERR unknown alarm kind 'CORRUPT'; valid kinds: NOSPACE"),
             (f"RAFT.ALARM CLEAR {'n' * 33} NOSPACE", "ERR a member's id has at most 32 bytes"),
             ("RAFT.ALARM CLEAR n2", "ERR wrong number of arguments for 'raft.alarm|clear' command"),
         ],
     )
-    def test_clear_refuses_what_there_is_not(self, server, line, error):
+    def test_clear_rejects_invalid_arguments(self, server, line, error):
         with pytest.raises(CommandError) as raised:
             server.line(line)
         assert str(raised.value) == error
