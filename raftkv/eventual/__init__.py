@@ -1,23 +1,23 @@
-"""Eventual databases: every node takes writes at any time, and all come to the same state.
+"""Eventually consistent databases built on CRDTs: every node accepts writes at any time, and replicas converge.
 
-The commands are those of :mod:`raftkv.commands`, on values that look like the plain ones. What a command changed becomes
-an *operation*, which says what was written and which earlier writes it took the place of; operations reach every node,
-and whatever was written without knowledge of each other is joined by the rules in ``docs/eventual.md``.
+The ordinary handlers of :mod:`raftkv.commands` run on CRDT values that subclass the plain value types. Each change
+becomes an *operation*, which records what was written and which earlier writes it supersedes. Operations replicate
+asynchronously to every node. Concurrent writes are merged by the rules in ``docs/eventual.md``.
 
-From the ground up:
+Modules, from the lowest layer up:
 
-* ``stamps``: when and where something was written; what a node has heard of;
-* ``figures``: exact sums of what Redis writes as numbers;
-* ``cells``: what was written at one place (a string, a field, a member), and how that is joined;
-* ``contents``: strings, hashes, sets, sorted sets and lists, made of cells;
-* ``operations``: what travels and is logged;
-* ``entries``, ``view``, ``store``: all of it by key, as the commands see it;
-* ``capture``, ``usual``: from what a command has changed to an operation;
-* ``digests``, ``recency``, ``garbage``: what keeps the cost of a change independent of the size of a value;
+* ``timestamps``: hybrid logical clock timestamps (which also serve as dots) and version vectors;
+* ``exact_numbers``: exact arithmetic for counters;
+* ``cells``: the register and counter state of one string, field or member, and how replicas merge it;
+* ``contents``: CRDT strings, hashes, sets, sorted sets and lists, built from cells;
+* ``operations``: the replication and log format;
+* ``entries``, ``view``, ``store``: CRDT state by key, and the databases that commands run on;
+* ``capture``, ``fast_writes``: conversion of a command's changes into operations;
+* ``digests``, ``recency``, ``garbage``: structures that keep the cost of a change independent of the value's size;
 * ``quarantine``: keys that an unexpected exception has made unusable on this node;
 * ``chunks``, ``merging``: a full sync in bounded steps, at the sender and at the receiver;
-* ``retention``: when expired keys and tombstones are removed, also while a member is absent;
-* ``messages``, ``feed``, ``exchange``: what members tell each other, and when.
+* ``retention``: garbage collection of expired keys and tombstones, including while a member is absent;
+* ``messages``, ``backlog``, ``replication``: the replication and anti-entropy protocol between members.
 
-Nothing here reads a clock, the network or a file but by what is passed in.
+The package does no I/O: the clock, the network and the log are passed in as callables.
 """

@@ -1,4 +1,4 @@
-"""From what commands have changed to operations."""
+"""Converts the changes that commands made to a key into a CRDT operation."""
 
 from __future__ import annotations
 
@@ -25,13 +25,16 @@ from raftkv.eventual.stamps import Stamp, Vector
 from raftkv.eventual.view import View
 
 ANCHORS: Final = 3
-"""So many elements stand for a container when it gets a deadline in format 1."""
+"""The number of elements to which a container's expiry time is attached in format 1."""
 WIPED_MIN: Final = 16
-"""From so many elements on, a removal says "all that was heard of" instead of naming each write."""
+"""Deleting a container of at least this many elements sends a version vector instead of listing each write."""
 
 
 class Capture:
-    """What became of one key, whose ``entry`` is as it was before. ``sums``: the command has added to numbers."""
+    """Builds the operation for one changed key by comparing its new value with ``entry``, its earlier CRDT state.
+
+    ``sums`` is true if the command was an increment.
+    """
 
     def __init__(
         self, view: View, key: bytes, entry: Entry, form: int, *, written: bool, sums: bool, before: bytes | None
@@ -44,22 +47,24 @@ class Capture:
         self.value: Any = view.raw(key)
         self.sums = sums
         self.before = before
-        """The string that was added to."""
+        """The value of the string before the increment."""
         self.at_ms = entry.at_ms
         """The deadline before the change."""
         self.replaces_large = False
-        """A new container takes the place of a large one of its kind, whose writes are wiped and not named."""
+        """Whether a new container replaces a large one of the same type, whose writes are removed by version vector."""
         self.content = self._content()
         self.created = self.content is not None and self.content is not entry.contents.get(self.content.kind)
         self.emptied = not written and any(one.touched and not one.alive for one in entry.contents.values())
-        """The last element was removed, as opposed to the key being deleted."""
+        """Whether the container's last element was removed, as opposed to the key being deleted."""
         text = entry.contents.get(TEXT)
         several = form < KEY_TTLS and text is not None and len(text.cell(b"").writes) > 1
         self.written = (written or several) and not (sums and before is not None)
-        """In format 1 a deadline is set for one string: if there are two, the one that is shown is written anew."""
+        """Whether the key got a new value. In format 1 a TTL belongs to a single write, so a string with concurrent
+        writes is rewritten with its visible value.
+        """
 
     def _content(self) -> Any:
-        """The container, if there is one; what a command has made becomes one that notes its changes."""
+        """Return the key's container, or None. A plain container that a command created is converted to a CRDT."""
         value, contents = self.value, self.entry.contents
         if value is None or type(value) is bytes:
             return None
@@ -77,9 +82,9 @@ class Capture:
         return made
 
     def commit(self, number: int, stamp: Stamp, seen: Vector) -> Operation | None:
-        """Apply the changes to the entry, and return them as an operation; None if there are none.
+        """Apply the changes to the entry and return them as an operation, or None if nothing changed.
 
-        ``seen``: of what this shard has heard.
+        ``seen`` is the version vector of the key's shard.
         """
         parts = self._parts(stamp)
         context = list(seen.values()) if any(part.wiped for part in parts) else []
@@ -134,7 +139,10 @@ class Capture:
         return begun
 
     def _life(self, operation: Operation) -> Life | None:
-        """What gives the entry, to which the parts have been applied, the deadline that commands left in the view."""
+        """Return the TTL change that gives the entry the expiry time that commands left in the view, or None.
+
+        The operation's parts must already have been applied to the entry.
+        """
         entry, stamp = self.entry, operation.stamp
         at_ms = self.view.expiries.get(self.key, 0)
         if not at_ms and not entry.deadlines:
@@ -160,7 +168,10 @@ class Capture:
         return Life(gone, at_ms or FOREVER, self._anchors(operation))
 
     def _anchors(self, operation: Operation) -> list[Anchor]:
-        """What a deadline is set for in format 1: all of a string, or a few elements, changed ones first."""
+        """Return the writes that a TTL is attached to in format 1.
+
+        These are all writes of a string, or a few elements of a container, changed elements first.
+        """
         content: Content = self.entry.contents[TEXT] if self.content is None else self.content
         if self.content is None:
             found = [(b"", one) for one in content.cell(b"").held]
@@ -169,7 +180,7 @@ class Capture:
             found = list(islice(((one, held) for one in elements for held in _held(content, one)[:1]), ANCHORS))
         if found:
             return found
-        # Only the remainders of sums that a delete has cut are left. They cannot be anchors, but a new sum of 0 can.
+        # Only increments that survived a concurrent delete are left. They cannot be anchors, but a new sum of 0 can.
         element = next(one for one in content.marks if content.shown(one) is not None)
         part = Part(content.kind, [Change(element, total=(operation.stamp, figures.packed(0)))])
         operation.parts.append(part)
@@ -183,9 +194,9 @@ def _held(content: Content, element: bytes) -> list[Stamp]:
 
 
 def _gone(kind: int, content: Content) -> Part:
-    """All of a content is removed."""
+    """Return the part of an operation that removes all of ``content``."""
     for element in content.touched:
-        content.put(element, content.cell(element))  # as it was: of what has only just been written nobody has to hear
+        content.put(element, content.cell(element))  # restore the earlier state: the new write is never replicated
     if len(content.marks) < WIPED_MIN:
         return Part(kind, [cell.overwrite(element, None) for element, cell in content.cells()])
     return Part(kind, [cell.overwrite(element, None) for element, cell in content.counted_cells()], wiped=True)

@@ -1,10 +1,12 @@
-"""One place where something can be written: a string, a field, a member, an element.
+"""The CRDT state of a single string, hash field, set member or list element.
 
-It holds the *writes* that none has taken the place of. Usually that is one; two were made without knowledge of each other,
-and the newer is shown. Beside them stand *sums*, one for each replica that has counted here, which are added to what is
-shown. Writing or deleting cuts off as much of each sum as was seen; what was counted meanwhile stays.
+A cell is a multi-value register combined with a counter. It holds the *writes* that no later write has superseded.
+Usually there is one. If there are concurrent writes, the newest is visible (last-writer-wins). The cell also holds one
+*sum* for each replica that has incremented it, and the sums are added to the visible write. An overwrite or delete
+*cuts* each sum at the total that it has observed, so concurrent increments survive.
 
-A sum that was cut off altogether is kept until every member has heard of the cut: it may be in the middle of counting.
+A fully cut sum is kept as a tombstone until every member has received the cut, because its replica may still be
+incrementing it.
 """
 
 from __future__ import annotations
@@ -22,23 +24,23 @@ from raftkv.fast import murmur
 
 
 class Sum(msgspec.Struct, gc=False, frozen=True):
-    """All that one replica has added, since nothing of it was left for the last time."""
+    """One replica's running total of increments, counted from the last time its contribution was fully reset."""
 
     stamp: Stamp
-    """When it added last."""
+    """The timestamp of the latest increment."""
     total: Figure
     cut_stamp: Stamp = b""
     cut_total: Figure = 0
-    """What it was when it was cut off."""
+    """The total that the latest overwrite or delete observed, which no longer counts."""
 
     @property
     def alive(self) -> bool:
-        """Something was added since."""
+        """Whether the sum has been incremented since it was last cut."""
         return self.stamp > self.cut_stamp
 
 
 class Cell(msgspec.Struct, gc=False, eq=False):
-    """``writes`` by stamp, ``sums`` by epoch (the stamp of the first addition).
+    """A register with counters: ``writes`` by timestamp, ``sums`` by epoch (the timestamp of the first increment).
 
     Cells and sums are hidden from Python's cycle collector, whose pauses would grow with their number.
     """
@@ -52,7 +54,7 @@ class Cell(msgspec.Struct, gc=False, eq=False):
 
     @classmethod
     def of(cls, row: CellRow) -> Cell:
-        """From a state."""
+        """Build a cell from its serialized form."""
         sums = {
             one.epoch: Sum(one.stamp, figures.unpacked(one.total), one.cut_stamp, figures.unpacked(one.cut_total))
             for one in row.sums
@@ -60,7 +62,7 @@ class Cell(msgspec.Struct, gc=False, eq=False):
         return cls(dict(row.writes), sums)
 
     def hashed(self, element: bytes) -> int:
-        """The XOR of the hashes of its writes and live sums."""
+        """Return the XOR of the hashes of the cell's writes and live sums."""
         total = 0
         for stamp in self.writes:
             total ^= murmur(element + stamp, 0)
@@ -70,46 +72,49 @@ class Cell(msgspec.Struct, gc=False, eq=False):
         return total
 
     def row(self, element: bytes) -> CellRow:
-        """For a state."""
+        """Return the serialized form of the cell, for a full sync or a snapshot."""
         sums = [
             SumRow(epoch, one.stamp, figures.packed(one.total), one.cut_stamp, figures.packed(one.cut_total))
             for epoch, one in self.sums.items()
         ]
         return CellRow(element, list(self.writes.items()), sums)
 
-    # ------------------------------------------------------------ what is there
+    # ------------------------------------------------------------ queries
     @property
     def alive(self) -> bool:
-        """Whether there is anything to show."""
+        """Whether the cell has a visible value."""
         return bool(self.writes) or any(one.alive for one in self.sums.values())
 
     @property
     def newest(self) -> Stamp:
-        """The newest that is shown."""
+        """The newest timestamp among the cell's writes and live sums."""
         return max([*self.writes, *(one.stamp for one in self.sums.values() if one.alive)], default=b"")
 
     @property
     def counted(self) -> bool:
-        """Whether somebody has added to a number here."""
+        """Whether the cell has any sums, live or cut."""
         return bool(self.sums)
 
     def holds(self, stamp: Stamp) -> bool:
-        """Whether a write is still here, or a sum that nothing was cut off."""
+        """Return whether ``stamp`` identifies a surviving write or a sum that has never been cut."""
         return stamp in self.writes or (stamp in self.sums and not self.sums[stamp].cut_stamp)
 
     @property
     def held(self) -> list[Stamp]:
-        """All for which :meth:`holds` is true."""
+        """The timestamps for which :meth:`holds` is true."""
         return [*self.writes, *(epoch for epoch, one in self.sums.items() if not one.cut_stamp)]
 
-    # ------------------------------------------------------------ here
+    # ------------------------------------------------------------ preparing local changes
     def overwrite(self, element: bytes, value: Payload | None) -> Change:
-        """The change that writes ``value`` (None: deletes) in place of all that is here."""
+        """Return the change that supersedes the cell's whole state with ``value``. None deletes the cell."""
         cuts = [Cut(epoch, one.stamp, figures.packed(one.total)) for epoch, one in self.sums.items() if one.alive]
         return Change(element, value, list(self.writes), cuts)
 
     def add(self, element: bytes, stamp: Stamp, amount: Figure) -> Change | None:
-        """The change by which the replica of ``stamp`` adds ``amount``; None if its total would be too long to log."""
+        """Return the change that adds ``amount`` to the sum of the replica that issued ``stamp``.
+
+        Return None if the new total would have too many digits to encode.
+        """
         epoch, total = stamp, amount
         for begun, one in self.sums.items():
             if one.alive and replica_of(begun) == replica_of(stamp):
@@ -117,9 +122,9 @@ class Cell(msgspec.Struct, gc=False, eq=False):
                 break
         return Change(element, total=(epoch, figures.packed(total))) if figures.can_pack(total) else None
 
-    # ------------------------------------------------------------ from anywhere
+    # ------------------------------------------------------------ applying and merging
     def apply(self, change: Change, stamp: Stamp) -> None:
-        """Do what an operation of this ``stamp`` did elsewhere, or here."""
+        """Apply a change from the local or remote operation with timestamp ``stamp``."""
         for gone in change.gone:
             self.writes.pop(gone, None)
         for cut in change.cuts:
@@ -132,14 +137,14 @@ class Cell(msgspec.Struct, gc=False, eq=False):
             epoch, total = change.total
             if epoch == stamp:
                 self.sums[epoch] = Sum(stamp, figures.unpacked(total))
-            elif epoch in self.sums:  # else it was cut off, and all have heard of that
+            elif epoch in self.sums:  # otherwise the sum was cut and its tombstone was collected
                 one = self.sums[epoch]
                 self.sums[epoch] = Sum(stamp, figures.unpacked(total), one.cut_stamp, one.cut_total)
 
     def merge(self, other: Cell, mine: Vector, theirs: Vector) -> None:
-        """Join what another node has here; each vector says of what its side has heard.
+        """Merge another replica's cell into this cell, given the local and the remote version vector.
 
-        What one side lacks although it has heard of it was removed there.
+        If one side lacks a write that its version vector covers, that side has removed the write.
         """
         ours, seen = self.writes, other.writes
         self.writes = {stamp: value for stamp, value in ours.items() if stamp in seen or not covers(theirs, stamp)}
@@ -155,12 +160,12 @@ class Cell(msgspec.Struct, gc=False, eq=False):
         self.sums = sums
 
     def wipe(self, context: Vector) -> None:
-        """Forget the writes that ``context`` covers."""
+        """Remove the writes that the version vector ``context`` covers."""
         self.writes = {stamp: value for stamp, value in self.writes.items() if not covers(context, stamp)}
 
 
 class Numbers(NamedTuple):
-    """How payloads of one kind are numbers."""
+    """Converts between the stored values of one type and exact numbers."""
 
     read: Callable[..., Figure | None]
     show: Callable[[Figure], Payload]
@@ -171,7 +176,7 @@ SCORES: Final = Numbers(figures.of_score, figures.to_score)
 
 
 def shown(cell: Cell, numbers: Numbers) -> Payload | None:
-    """What the cell holds for whoever asks: the newest write, and all that was counted; None if nothing."""
+    """Return the value that clients see: the newest write plus all live sums. Return None if the cell is empty."""
     value = cell.writes[max(cell.writes)] if cell.writes else None
     counted = [one.total - one.cut_total for one in cell.sums.values() if one.alive]
     if not counted:

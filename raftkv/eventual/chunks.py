@@ -1,8 +1,8 @@
-"""Sends the state of a shard in chunks of bounded size, while writes to it continue.
+"""Sends the state of a shard in chunks of bounded size, while writes to the shard continue.
 
 The rows are a fuzzy snapshot: each key, and each element of a large value, is read at a different time. The chunks also
-carry every operation that the shard took meanwhile. Applying those in order to the rows gives the exact state at the
-time of the last chunk, because an operation sets or removes named writes and can be applied twice.
+carry every operation that was applied to the shard meanwhile. Applying those operations in order to the rows gives the
+exact state at the time of the last chunk, because an operation adds or removes specific writes and is idempotent.
 """
 
 from __future__ import annotations
@@ -25,26 +25,28 @@ from raftkv.eventual.store import Store
 CHUNKED: Final = 3
 """The first format whose log has chunks. Nodes that support only cluster version 3 can neither receive nor read them."""
 CHUNK_MARK: Final = b"C"
-"""Begins a chunk in the log."""
+"""The prefix of a chunk record in the log."""
 CHUNK_BYTES: Final = 256 * 1024
-"""A row or a chunk ends when it is this long. A single string or element is never split."""
+"""The size at which a row or a chunk is closed. A single string or element is never split."""
 OPERATIONS_PER_CELL: Final = 32
 OPERATION_BYTES: Final = 1024 * 1024
-"""Bounds of a chunk's operations, beside its rows. They are only copied, and must keep up with the writes."""
+"""Limits on the operations in a chunk, in addition to its rows. They are generous because operations are only copied,
+and the transfer must keep up with new writes.
+"""
 
 
 class Chunk(msgspec.Struct, array_like=True, gc=False):
-    """One part of a transfer. The receiver merges nothing before it has the last one."""
+    """One piece of a shard transfer. The receiver starts merging only when it has the last chunk."""
 
     sender: bytes
-    """The replica; it has at most one transfer to each member at a time."""
+    """The sender's replica ID. A replica has at most one transfer in progress to each member."""
     number: int
-    """Counts from 0 in each transfer."""
+    """The index of the chunk within its transfer, from 0."""
     shard: ShardNumber
     base: list[Stamp]
     """The shard's version vector when the transfer began."""
     rows: list[bytes]
-    """A large value takes consecutive rows, of which the first has its deadlines and births."""
+    """Encoded keys. A large value spans consecutive rows; the first row has its deadlines and creation timestamps."""
     operations: list[bytes]
     vector: list[Stamp] | None = None
     """In the last chunk only: the shard's version vector at that time."""
@@ -54,12 +56,12 @@ decode_chunk: Final = msgspec.msgpack.Decoder(Chunk).decode
 
 
 def cell_count(mark: object) -> int:
-    """The number of cells of a key."""
+    """Return the number of cells in a key's metadata."""
     return sum(len(one.marks) for one in mark.contents.values()) if isinstance(mark, Entry) else 1
 
 
 def scan(current: Callable[[], object], kind: int) -> Iterator[tuple[bytes, Cell]]:
-    """The cells of one kind of a key that may change between two of them; those of a list in order.
+    """Yield the cells of one value type at a key that may change during the iteration. List cells come in order.
 
     ``current`` returns the key's metadata. Elements that are added later may be missed, and removed ones may be empty.
     """
@@ -70,7 +72,7 @@ def scan(current: Callable[[], object], kind: int) -> Iterator[tuple[bytes, Cell
 
     if (found := content()) is None:
         return
-    if kind == LIST:  # looking up a place in a long list is slow
+    if kind == LIST:  # looking up a position in a long list is slow
         marks = found.marks.copy()
         for place, value in zip(list(found.places), list(found), strict=True):
             mark = marks[place]
@@ -83,12 +85,12 @@ def scan(current: Callable[[], object], kind: int) -> Iterator[tuple[bytes, Cell
 
 
 class Export:
-    """One outgoing transfer. ``most`` bounds the cells of a chunk."""
+    """One outgoing shard transfer. ``max_cells`` limits the number of cells in a chunk."""
 
     def __init__(self, store: Store, feed: Feed, shard: int, most: int) -> None:
         self.shard = shard
         self.position = feed.head
-        """The next operation of the feed to look at. The transfer must start again if the feed drops it."""
+        """The next backlog position to read. The transfer must restart if the backlog drops that operation."""
         self._store, self._feed, self._most = store, feed, most
         self._base = list(store.seen[shard].values())
         self._rows = self._read()
@@ -96,11 +98,11 @@ class Export:
         self._unsent: Chunk | None = None
 
     def put_back(self, chunk: Chunk) -> None:
-        """Return a chunk that could not be sent. It is no longer the last, because more operations may come."""
+        """Take back a chunk that could not be sent. It is no longer the last chunk, as more operations may follow."""
         chunk.vector, self._unsent = None, chunk
 
     def next(self) -> Chunk:
-        """The next chunk. It must not be sent if the shard is withheld after this call."""
+        """Return the next chunk. The caller must not send it if reading it quarantined a key of the shard."""
         if self._unsent is not None:
             chunk, self._unsent = self._unsent, None
             return chunk
@@ -125,7 +127,7 @@ class Export:
         return chunk
 
     def _read(self) -> Iterator[tuple[bytes, int]]:
-        """Encoded rows, each with its number of cells."""
+        """Yield encoded rows, each with its number of cells."""
         for number, view in list(self._store.views.items()):
             for key in list(view.entries[self.shard]):
                 mark = view.entries[self.shard].get(key)
@@ -143,7 +145,7 @@ class Export:
         if entry.births:
             row.parts.append((BIRTH, [entry.birth_cell().row(b"")]))
         count = size = 0
-        # A string comes first, before any pause: later it may be stored without an entry.
+        # Read a string before the first yield: afterwards it may be stored without an entry.
         for kind in sorted(entry.contents):
             cells: list[CellRow] = []
             for element, cell in scan(lambda: view.entries[self.shard].get(key), kind):

@@ -1,6 +1,6 @@
-"""The inbox of conflicts: what the rules have thrown away, so that somebody can look at it.
+"""A log of the writes that conflict resolution has discarded, for operators to inspect.
 
-It is of one node, bounded, and no part of the state that all come to.
+The log is local to one node, bounded, and not part of the replicated state.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from raftkv.eventual.operations import Payload
 from raftkv.eventual.stamps import Stamp
 
 KEPT_MAX: Final = 10_000
-"""Conflicts; the oldest go first."""
+"""The maximum number of conflicts kept. The oldest are dropped first."""
 POPPED_MAX: Final = 10_000
-"""Elements that commands have taken from lists here, remembered for the case that another node took them, too."""
+"""The maximum number of locally popped list elements that are remembered to detect a concurrent pop on another node."""
 
 Reason: TypeAlias = Literal["older write", "other type", "popped twice", "internal error"]
 
 
 class Conflict(NamedTuple):
-    """``lost`` was thrown away for ``won``; an element that was popped twice was taken at both."""
+    """The write ``lost`` was discarded in favour of ``won``. For an element popped twice, these are the two pops."""
 
     database: int
     key: bytes
@@ -32,16 +32,16 @@ class Conflict(NamedTuple):
 
 
 class Conflicts:
-    """Newest last."""
+    """The conflicts that this node has observed, oldest first."""
 
     def __init__(self) -> None:
         self._found: OrderedDict[Conflict, None] = OrderedDict()
         self._popped: OrderedDict[bytes, tuple[bytes, Stamp]] = OrderedDict()
         self.count = 0
-        """Since the start, those that were dropped included."""
+        """The number of conflicts since startup, including those that were dropped."""
 
     def note(self, conflict: Conflict) -> None:
-        """Once for each that lost, however often both are heard of."""
+        """Record a conflict unless it is already recorded."""
         if conflict not in self._found:
             self._found[conflict] = None
             self.count += 1
@@ -49,18 +49,18 @@ class Conflicts:
                 self._found.popitem(last=False)
 
     def popped(self, place: bytes, value: bytes, stamp: Stamp) -> None:
-        """A command took an element from a list here."""
+        """Remember that a local command popped a list element."""
         self._popped[place] = (value, stamp)
         if len(self._popped) > POPPED_MAX:
             self._popped.popitem(last=False)
 
     def popped_again(self, database: int, key: bytes, place: bytes, stamp: Stamp) -> None:
-        """Another node has taken an element that is not here any more."""
+        """Handle a remote pop of an element that is already gone. Record a conflict if it was also popped locally."""
         found = self._popped.pop(place, None)
         if found is not None:
             value, ours = found
             self.note(Conflict(database, key, b"", "popped twice", value, min(ours, stamp), max(ours, stamp)))
 
     def of(self, database: int, key: bytes | None = None) -> list[Conflict]:
-        """Those of one database, or of one key."""
+        """Return the conflicts of one database, or of one key in it."""
         return [one for one in self._found if one.database == database and key in (None, one.key)]

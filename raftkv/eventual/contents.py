@@ -1,8 +1,8 @@
-"""Values that commands take for plain ones, and that know who wrote what in them.
+"""CRDT value types that commands use like the plain types, and that track the timestamp of each element.
 
-Each kind is the plain type with its changing methods overridden: they note which elements were touched, and what stood
-there before; :mod:`raftkv.eventual.capture` makes operations of that. What comes from elsewhere goes through
-:meth:`Content.put`, past the notes.
+Each class subclasses a plain type and overrides its mutating methods to record which elements were touched and their
+previous values. :mod:`raftkv.eventual.capture` turns those records into operations. Remote changes go through
+:meth:`Content.put`, which records nothing.
 """
 
 from __future__ import annotations
@@ -25,18 +25,20 @@ from raftkv.store.zset import ZSet
 TEXT, HASH, SET, SORTED_SET, LIST = range(5)
 NAMES: Final = ("string", "hash", "set", "zset", "list")
 LARGE: Final = 256
-"""A container of so many elements is never scanned for a small change, and is freed in steps."""
+"""A container of at least this many elements is never scanned for a small change, and is freed incrementally."""
 _ALL_BITS: Final = (1 << 8 * 14) - 1
 _DELETED_SINGLY: Final = 32
 """For more elements than this, copying the rest of a list once is cheaper."""
 _SLOTS: Final = ("counted", "dead", "digest", "marks", "recency", "touched")
 
 DeadSum: TypeAlias = tuple[bytes, Stamp, Stamp]
-"""Element, epoch and cut of a sum that was cut off completely."""
+"""The tombstone of a fully cut sum: element, epoch and timestamp of the cut."""
 
 
 class Home:
-    """Of all contents of one database."""
+    """State shared by all CRDT values of one database: the clock, the lazy-free queue and the list of changed
+    values.
+    """
 
     __slots__ = ("clock", "garbage", "touched")
 
@@ -44,20 +46,23 @@ class Home:
         self.clock = clock
         self.garbage = Garbage()
         self.touched: list[Any] = []
-        """Contents that a command has changed, in whatever way."""
+        """The values that commands have changed since the last capture."""
 
 
 class Content:
-    """What the kinds have in common. ``marks`` has an element's only write by its stamp alone, else its cell."""
+    """Base class of the CRDT value types.
 
-    if not TYPE_CHECKING:  # each kind declares the slots, beside those of its plain type
+    ``marks`` maps each element to its metadata: a timestamp if the element has a single write, otherwise a cell.
+    """
+
+    if not TYPE_CHECKING:  # each subclass declares the slots, in addition to those of its plain type
         __slots__ = ()
 
     kind: ClassVar[int]
     numbers: ClassVar[Numbers] = TEXTS
     marks: dict[bytes, Stamp | Cell]
     touched: dict[bytes, Payload | None]
-    """Element to what was shown there before the command."""
+    """The value that each touched element had before the command."""
     home: Home
     key: bytes
     digest: int
@@ -67,14 +72,14 @@ class Content:
     dead: list[DeadSum] | None
     """New tombstones, until the store queues them."""
     recency: Recency | None
-    """Set once the container is large."""
+    """The journal of recent writes. None until the container is large."""
 
     def _begin(self) -> None:
         self.marks, self.touched, self.digest = {}, {}, 0
         self.counted = self.dead = self.recency = None
 
     def shown(self, element: bytes) -> Payload | None:
-        """What commands see there."""
+        """Return the value that commands see for ``element``, or None."""
         raise NotImplementedError
 
     def _show(self, element: bytes, value: Payload) -> None:
@@ -85,7 +90,7 @@ class Content:
 
     # ------------------------------------------------------------ cells
     def cell(self, element: bytes) -> Cell:
-        """What is known there; of what a command has touched, from before it did."""
+        """Return the cell of an element. For an element that a command has touched, return the state before that."""
         mark = self.marks.get(element)
         if type(mark) is not bytes:
             return mark if isinstance(mark, Cell) else Cell({}, {})
@@ -94,7 +99,7 @@ class Content:
         return Cell({mark: value}, {})
 
     def put(self, element: bytes, cell: Cell) -> None:
-        """Show what a cell says, and remember it."""
+        """Store the cell of an element and update the element's visible value."""
         value = shown(cell, self.numbers)
         if value is None:
             self._hide(element)
@@ -144,13 +149,13 @@ class Content:
             cell.queued = frozenset(dead)
 
     def counted_cells(self) -> list[tuple[bytes, Cell]]:
-        """The cells that have sums."""
+        """Return the cells that have sums, with their elements."""
         return [(element, self.cell(element)) for element in self.counted or ()]
 
     def wiped(self, context: Vector) -> Content:
-        """Remove the writes that ``context`` covers. Returns the content that takes the place of this one.
+        """Remove the writes that ``context`` covers, and return the value that replaces this value.
 
-        Of a large container, the few elements that stay move to a new one, and the rest is freed in steps.
+        For a large container, the few surviving elements move to a new container and the rest is freed incrementally.
         """
         marks = self.marks
         recent = self.recency.since(context) if self.recency is not None and len(marks) >= LARGE else None
@@ -182,20 +187,20 @@ class Content:
         yield from drain(self.counted or {})
 
     def cells(self) -> Iterator[tuple[bytes, Cell]]:
-        """All of them."""
+        """Yield every element with its cell."""
         for element in self.marks:
             yield element, self.cell(element)
 
     @property
     def alive(self) -> bool:
-        """Whether commands see anything."""
-        return len(self) > 0  # type: ignore[arg-type]  # each kind is a container
+        """Whether the value has any visible element."""
+        return len(self) > 0  # type: ignore[arg-type]  # every subclass is a container
 
     @property
     def newest(self) -> Stamp:
-        """The newest write that is shown.
+        """The timestamp of the newest visible write.
 
-        A large container is scanned only if every write in its journal was removed again.
+        A large container is scanned only if every write in its journal has since been removed.
         """
         marks, recency = self.marks, self.recency
         if recency is None:
@@ -232,7 +237,7 @@ def _journal(recency: Recency, element: bytes, mark: Stamp | Cell, size: int) ->
 
 
 class Text(Content):
-    """A string: one cell, of the element without a name. Commands see its value, and not this."""
+    """A CRDT string: one cell, stored under the empty element name. Commands see only its ``value``."""
 
     __slots__ = (*_SLOTS, "value")
     kind = TEXT
@@ -258,7 +263,7 @@ class Text(Content):
 
 
 class Hash(dict[bytes, bytes], Content):
-    """Fields."""
+    """A CRDT hash: each field is a cell."""
 
     __slots__ = (*_SLOTS, "home", "key")
     kind = HASH
@@ -269,7 +274,7 @@ class Hash(dict[bytes, bytes], Content):
         self._begin()
 
     def fill(self, plain: dict[bytes, bytes]) -> None:
-        """Take what a command has made."""
+        """Copy the fields of a plain hash that a command created."""
         self.update(plain)
 
     def shown(self, element: bytes) -> Payload | None:
@@ -281,7 +286,7 @@ class Hash(dict[bytes, bytes], Content):
     def _hide(self, element: bytes) -> None:
         dict.pop(self, element, None)
 
-    def update(self, changes: Any) -> None:  # as commands call it
+    def update(self, changes: Any) -> None:  # only the form that commands use
         for field in changes:
             self._note(field, self.get(field))
         dict.update(self, changes)
@@ -296,7 +301,7 @@ class Hash(dict[bytes, bytes], Content):
 
 
 class Members(IndexedSet, Content):
-    """A set. To add what is there already counts, too: a removal that does not know of it does not remove it."""
+    """An add-wins (observed-remove) set. Adding an existing member is a write, which survives a concurrent removal."""
 
     __slots__ = (*_SLOTS, "home", "key")
     kind = SET
@@ -307,7 +312,7 @@ class Members(IndexedSet, Content):
         self._begin()
 
     def fill(self, plain: IndexedSet) -> None:
-        """Take what a command has made."""
+        """Copy the members of a plain set that a command created."""
         self.update(plain)
 
     def shown(self, element: bytes) -> Payload | None:
@@ -337,7 +342,7 @@ class Members(IndexedSet, Content):
 
 
 class Scores(ZSet, Content):
-    """A sorted set."""
+    """A CRDT sorted set: each member's score is a cell."""
 
     __slots__ = (*_SLOTS, "home", "key")
     kind = SORTED_SET
@@ -349,7 +354,7 @@ class Scores(ZSet, Content):
         self._begin()
 
     def fill(self, plain: ZSet) -> None:
-        """Take what a command has made."""
+        """Copy the members of a plain sorted set that a command created."""
         for member, score in plain.scores.items():
             self.add(member, score)
 
@@ -384,10 +389,11 @@ def _inverted(stamp: Stamp) -> bytes:
 
 
 def place_between(left: bytes, right: bytes, stamp: Stamp) -> bytes:
-    """A place right after ``left`` (empty: none) and before ``right`` (empty: none).
+    """Return a new position identifier between ``left`` and ``right``. An empty bound means the end of the list.
 
-    Places are rows of steps, and compare as bytes. A step of a later stamp lies further out: to the right after a 1, to the
-    left after a 0. So places of different nodes never meet, and what one node puts down in a row stays one.
+    A position is a sequence of path components and compares as bytes. A component with a later timestamp lies further
+    out: to the right after a 1 byte, to the left after a 0 byte. So positions from different nodes never collide, and a
+    run of elements that one node inserts is not interleaved with others.
     """
     if right.startswith(left) and right:
         return left + b"\x00" + _inverted(stamp)
@@ -395,7 +401,7 @@ def place_between(left: bytes, right: bytes, stamp: Stamp) -> bytes:
 
 
 class Elements(deque[bytes], Content):
-    """A list: ``places`` says where each element stands, for all nodes alike."""
+    """A sequence CRDT. ``places`` holds each element's position identifier, which is the same on every replica."""
 
     __slots__ = (*_SLOTS, "home", "key", "places")
     kind = LIST
@@ -407,7 +413,7 @@ class Elements(deque[bytes], Content):
         self.places: deque[bytes] = deque()
 
     def fill(self, plain: Iterable[bytes]) -> None:
-        """Take what a command has made."""
+        """Copy the elements of a plain list that a command created."""
         self.extend(plain)
 
     def copy(self) -> Any:  # a plain list
@@ -423,7 +429,7 @@ class Elements(deque[bytes], Content):
             yield place, Cell({mark: values[place]}, {}) if type(mark) is bytes else self.cell(place)
 
     def _at(self, place: bytes) -> int:
-        """The index of a place, or where it would be. Most are near an end."""
+        """Return the index of a position, or its insertion point. The search starts at the ends, the common case."""
         places = self.places
         if not places or place > places[-1]:
             return len(places)
@@ -471,7 +477,10 @@ class Elements(deque[bytes], Content):
             deque.appendleft(self, value)
 
     def _placed(self, values: Iterable[bytes], *, left: bool) -> Iterator[tuple[bytes, bytes]]:
-        """New places at one end. Those of one push share a prefix, so that a concurrent push cannot come between them."""
+        """Yield a new position at one end of the list for each value.
+
+        The positions of one push share a prefix, so a concurrent push cannot interleave with them.
+        """
         row, clock, right = list(values), self.home.clock, b"\x01" if left else b""
         prefix = place_between(b"", right, clock.next()) if len(row) > 1 else b""
         for value in row:
@@ -498,7 +507,7 @@ class Elements(deque[bytes], Content):
         return value
 
     def delete_at(self, offsets: list[int]) -> None:
-        """Remove the elements at ascending ``offsets``. The others keep their places."""
+        """Remove the elements at ascending ``offsets``. The remaining elements keep their position identifiers."""
         if len(offsets) <= _DELETED_SINGLY:
             for offset in reversed(offsets):
                 del self[offset]
@@ -524,12 +533,12 @@ class Elements(deque[bytes], Content):
 
 KINDS: Final[dict[int, type[Any]]] = {HASH: Hash, SET: Members, SORTED_SET: Scores, LIST: Elements}
 PLAIN: Final[dict[type[Any], type[Any]]] = {Hash: dict, Members: IndexedSet, Scores: ZSet, Elements: deque}
-"""What commands take each for."""
+"""The plain type that each CRDT type stands in for."""
 OF_PLAIN: Final[dict[type[Any], type[Any]]] = {plain: one for one, plain in PLAIN.items()}
 
 
 def made_of(plain: Any, home: Home, key: bytes) -> Any:
-    """The content of what a command has made; all of it is noted as new."""
+    """Convert a plain container that a command created to a CRDT value, with every element recorded as new."""
     plain_type = PLAIN.get(type(plain), type(plain))
     made = OF_PLAIN[plain_type](home, key)
     made.fill(plain)

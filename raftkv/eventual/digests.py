@@ -1,8 +1,9 @@
 """Digests for anti-entropy.
 
-A shard's digest has two parts. The first is the XOR of the hashes of all live writes, sums, births and deadlines, by
-their stamps; it is updated with every change (:meth:`Content.set_mark`, :meth:`View.set_mark`). The second is computed
-on demand from a bounded sample of the values that commands see, so it also notices a value that changed without a write.
+A shard's digest has two parts. The first is the XOR of the hashes of the timestamps of all live writes, sums, container
+creations and deadlines. It is updated with every change (:meth:`Content.set_mark`, :meth:`View.set_mark`). The second
+is computed on demand from a bounded sample of the values that commands see, so it also detects a value that changed
+without a write.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ from raftkv.eventual.shards import SHARD_BITS
 from raftkv.eventual.view import View
 
 SAMPLE_KEYS: Final = 128
-"""Most keys in a sample of one database."""
+"""The maximum number of keys sampled from one database."""
 SAMPLE_ELEMENTS: Final = 16
 SAMPLE_BYTES: Final = 256
-"""Of a larger container a sample covers the length; of a longer string, the length and so many bytes."""
+"""A sample covers only the length of a larger container, and the length and this many bytes of a longer string."""
 
 
 def sample(number: int, view: View, shard: int, turn: int) -> int:
-    """The hash of values and deadlines in some slots of a shard, starting at the slot that ``turn`` selects."""
+    """Hash the values and deadlines in some slots of a shard, starting at the slot that ``sample_round`` selects."""
     slots, left, total = 1 << SHARD_BITS, SAMPLE_KEYS, 0
     for offset in range(slots if view.entries[shard] else 0):
         bucket = view.bucket(shard * slots + (turn + offset) % slots)

@@ -1,4 +1,4 @@
-"""Everything that is known of one key: what it holds, of which kind, and until when."""
+"""The CRDT state of one key: its values by type, and its expiry times."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from raftkv.fast import murmur
 
 
 class Entry:
-    """``contents`` by kind; ``deadlines`` by stamp, each with what it was set for.
+    """The CRDT state of a key: ``contents`` by value type, and ``deadlines`` by timestamp, each with its anchors.
 
-    Usually there is one kind. After two nodes have made different ones of the same key, the one with the newest write is
-    shown, and the next write to the key removes the other.
+    Usually a key has one type. If two nodes concurrently create different types, the value with the newest write is
+    visible, and the next write to the key removes the other value.
 
-    ``births`` are the operations that created the container, until it is deleted. They tell a container that was edited
-    from one that was deleted and created again, to which a concurrent deadline does not apply.
+    ``births`` holds the timestamps of the operations that created the container, until it is deleted. They distinguish
+    an edited container from one that was deleted and recreated, to which a concurrent deadline does not apply.
     """
 
     __slots__ = ("births", "contents", "deadlines", "digest", "orphaned_in")
@@ -28,13 +28,16 @@ class Entry:
         self.contents: dict[int, Any] = {}
         self.deadlines: dict[Stamp, tuple[int, list[Anchor]]] = {}
         self.digest = 0
-        """Its share of the shard's digest when it was last stored."""
+        """The entry's contribution to the shard's digest when the entry was last stored."""
         self.orphaned_in = 0
-        """The generation of tombstones in which it was last found :attr:`orphaned`."""
+        """The tombstone generation in which the entry was last found :attr:`orphaned`."""
 
     @classmethod
     def of_string(cls, mark: Stamp | Cell, value: bytes, at_ms: int) -> Entry:
-        """What :attr:`simple` was of. ``value`` and ``at_ms``: the only write, and the deadline (0: none) that came with it."""
+        """Expand the compact metadata of a string (see :attr:`simple`) into an entry.
+
+        If ``mark`` is a timestamp, ``value`` is the string's only write and ``at_ms`` is its deadline (0 for none).
+        """
         made, text = cls(), Text()
         made.contents[TEXT] = text
         if isinstance(mark, Cell):
@@ -48,16 +51,16 @@ class Entry:
         return made
 
     def content(self, kind: int, home: Home, key: bytes) -> Any:
-        """Of one kind; an empty one if there is none."""
+        """Return the value of type ``kind``, creating an empty one if there is none."""
         found = self.contents.get(kind)
         if found is None:
             found = self.contents[kind] = Text() if kind == TEXT else KINDS[kind](home, key)
         return found
 
-    # ------------------------------------------------------------ what is there
+    # ------------------------------------------------------------ queries
     @property
     def shown(self) -> Any:
-        """The content that commands see; None if none."""
+        """The CRDT value that commands see, or None."""
         alive = [one for one in self.contents.values() if one.alive]
         if len(alive) > 1:
             return max(alive, key=_newest)
@@ -65,21 +68,21 @@ class Entry:
 
     @property
     def at_ms(self) -> int:
-        """When the key expires; 0: never. The longest life wins."""
+        """The key's expiry time, or 0 for never. Among concurrent deadlines the latest wins."""
         if not self.deadlines:
             return 0
         text = self.contents.get(TEXT)
         if text is not None and text.alive:
             known = {stamp for _, over in self.deadlines.values() for _, stamp in over}
             if not text.cell(b"").writes.keys() <= known:
-                return 0  # one was written without knowledge of any deadline
+                return 0  # a write is concurrent with every deadline
         if not any(self._applies(over) for _, over in self.deadlines.values()):
             return 0
         times = [at_ms for at_ms, _ in self.deadlines.values()]
         return 0 if FOREVER in times else max(times)
 
     def _applies(self, over: list[Anchor]) -> bool:
-        """Whether a deadline was set for the value that is here now, and not for one that has been replaced."""
+        """Return whether a deadline with these anchors was set for the current value rather than a replaced one."""
         if WHOLE_KEY not in over:
             return any(map(self.holds, over))
         if not self.births and any(one.alive for kind, one in self.contents.items() if kind != TEXT):
@@ -88,7 +91,7 @@ class Entry:
 
     @property
     def identity(self) -> list[Stamp]:
-        """The births of the container, and the writes and live sums of the string."""
+        """The timestamps that identify the current value: container creations, and a string's writes and live sums."""
         text = self.contents.get(TEXT)
         if text is None:
             return list(self.births)
@@ -97,18 +100,20 @@ class Entry:
 
     @property
     def needs_key_ttls(self) -> bool:
-        """Whether format 1 cannot express it."""
+        """Whether the entry needs format 2 or later."""
         return bool(self.births) or any(WHOLE_KEY in over for _, over in self.deadlines.values())
 
     @property
     def orphaned(self) -> bool:
-        """Whether births or deadlines are left although the key has no value."""
+        """Whether creation timestamps or deadlines remain although the key has no value."""
         return bool(self.births or self.deadlines) and not any(one.alive for one in self.contents.values())
 
     @property
     def simple(self) -> Stamp | Cell | None:
-        """All that has to be remembered of a string: its cell if it has no deadline; its stamp if it has one write, and
-        perhaps a deadline that came with it.
+        """The compact metadata of a string, or None if the full entry must be kept.
+
+        This is a timestamp if the string has a single write (and at most the deadline written with it). Otherwise it is
+        the string's cell, provided that there is no deadline.
         """
         text = self.contents.get(TEXT)
         if text is None or len(self.contents) > 1 or self.births:
@@ -117,18 +122,21 @@ class Entry:
         return mark if not self.deadlines or (len(self.deadlines) == 1 and mark in self.deadlines) else None
 
     def holds(self, anchor: Anchor) -> bool:
-        """Whether what a deadline was set for is still here."""
+        """Return whether the write that a deadline is anchored to still exists."""
         element, stamp = anchor
         marks = [one.marks.get(element) for one in self.contents.values()]
         return any(mark.holds(stamp) if isinstance(mark, Cell) else mark == stamp for mark in marks)
 
     @property
     def counted(self) -> bool:
-        """Whether it has sums, dead or alive."""
+        """Whether any cell of the key has sums, live or cut."""
         return any(one.counted_cells() if kind == TEXT else one.counted for kind, one in self.contents.items())
 
     def hashed(self) -> int:
-        """Its share of the shard's digest, without tombstones. For a string it equals that of :attr:`simple`."""
+        """Return the entry's contribution to the shard's digest, excluding tombstones.
+
+        For a string, the result equals the contribution of its compact metadata (:attr:`simple`).
+        """
         total = 0
         for content in self.contents.values():
             total ^= content.digest
@@ -138,13 +146,13 @@ class Entry:
             text = self.contents.get(TEXT)
             writes = () if text is None else text.cell(b"").writes
             for stamp, (at_ms, _) in self.deadlines.items():
-                if stamp not in writes:  # else the hash of the string's write stands for it
+                if stamp not in writes:  # otherwise the hash of the string's write covers the deadline
                     total ^= murmur(b"%b%d" % (stamp, at_ms), 3)
         return total
 
-    # ------------------------------------------------------------ from elsewhere
+    # ------------------------------------------------------------ applying operations
     def apply(self, operation: Operation, home: Home) -> None:
-        """What a write did elsewhere, or has just done here."""
+        """Apply a remote operation, or a local one that was just captured."""
         context = {replica_of(stamp): stamp for stamp in operation.context}
         if operation.purges:
             self.wipe(context)
@@ -174,20 +182,20 @@ class Entry:
             content.put(change.element, cell)
 
     def live(self, life: Life, stamp: Stamp) -> None:
-        """The part of an operation about the deadline."""
+        """Apply the TTL change of the operation with timestamp ``stamp``."""
         for gone in life.gone:
             self.deadlines.pop(gone, None)
         if life.at_ms:
             self.deadlines[stamp] = (life.at_ms, life.over)
 
     def wipe(self, context: Vector) -> None:
-        """All writes are gone that ``context`` covers, and all deadlines."""
+        """Remove all writes, creation timestamps and deadlines that the version vector ``context`` covers."""
         self.births = tuple(one for one in self.births if not covers(context, one))
         self.contents = {kind: content.wiped(context) for kind, content in self.contents.items()}
         self.deadlines = {stamp: one for stamp, one in self.deadlines.items() if not covers(context, stamp)}
 
     def has_dead_sum(self, kind: int, element: bytes, epoch: Stamp, cut_stamp: Stamp) -> bool:
-        """Whether a sum is still here, and was not continued after that cut."""
+        """Return whether a sum still exists and has not been incremented after the cut at ``cut_stamp``."""
         content = self.contents.get(kind)
         cell = None if content is None else content.marks.get(element)
         return isinstance(cell, Cell) and epoch in cell.sums and cell.sums[epoch].stamp <= cut_stamp
@@ -200,7 +208,7 @@ class Entry:
         content.put(element, cell)
 
     def tidy(self) -> None:
-        """Forget deadlines of what is gone, and kinds of which nothing is known."""
+        """Drop deadlines whose anchors are gone, and value types that have no metadata left."""
         if self.deadlines:
             self.deadlines = {
                 stamp: (at_ms, over)
@@ -212,7 +220,7 @@ class Entry:
 
 
 Mark: TypeAlias = Stamp | Cell | Entry
-"""All that has to be remembered of a key; of a string less than an entry, see :attr:`Entry.simple`."""
+"""The stored metadata of a key. Most strings need only a timestamp or a cell; see :attr:`Entry.simple`."""
 
 
 def _newest(content: Content) -> Stamp:

@@ -1,11 +1,12 @@
-"""What the members tell each other, without a network: operations in order, and whole shards where too many are missing.
+"""The sans-I/O replication protocol of eventual databases: operation streaming, full sync and anti-entropy.
 
-When a link comes up, each side says of what its shards have heard (``hello``). From then on the other sends what is
-missing: the operations that it still remembers, in the order in which it came to know them, so that nothing comes before
-what it takes the place of. Where it remembers too little, or too much is waiting, it sends the state of the shard instead.
-Operations of others are passed on, too: two nodes that are cut off from each other hear of everything through a third.
+When a link comes up, each side sends the version vectors of its shards (``hello``). The peer then sends the missing
+operations from its backlog, in the order in which it applied them, which preserves causality. If the backlog does not
+reach back far enough, or too many operations are missing, it sends the full state of the shard instead. Operations from
+other nodes are relayed too, so two nodes that are partitioned from each other converge through a third.
 
-When nothing waits, digests of shards are compared, one after the other, and a shard that differs is sent whole by both.
+When a link is idle, the two sides compare shard digests, one shard at a time. If a shard differs, both send its full
+state.
 """
 
 from __future__ import annotations
@@ -33,31 +34,39 @@ from raftkv.eventual.store import Store
 __all__ = ["Exchange", "Limits"]
 
 MESSAGE_BYTES: Final = 1024 * 1024
-"""A message with operations ends when it is so long."""
+"""The size at which a message of operations is closed."""
 KEPT_SHARE: Final = 4
-"""So many times what is told one by one is remembered, although all members have been told: links break."""
+"""The backlog keeps this multiple of ``drain_threshold`` operations even after sending them, because links break."""
 AWAITS_HELLO: Final = -1
-"""In place of the number of the last message: no other is the next."""
+"""A value for the last received message number that makes every message except a hello out of sequence."""
 WINDOW: Final = 16
-"""Messages on their way to one member, whose arrival it has not confirmed."""
+"""The maximum number of unacknowledged messages to one member."""
 RETRY_S: Final = 0.02
-"""After a message that did not leave, because the link takes no more."""
+"""The delay before retrying a message that the link refused because its buffer was full."""
 SILENCE_S: Final = 5.0
-"""After so long without a sign that what was sent arrives, all begins anew with a hello."""
+"""After this long without an acknowledgement, the session restarts with a hello."""
 DOUBT_S: Final = 1.0
-"""So long a member has for hearing from others of what came here with a whole shard."""
+"""How long a member may take to get the changes of a merged shard from other peers before this node sends the shard."""
 STUCK_S: Final = 1.0
-"""When nothing arrives there for so long, a message that does not leave is an error; else there is only much to do."""
+"""A refused send counts as an error only after this long without progress. Until then the link is merely busy."""
 BEAT_S: Final = 0.2
-"""Between two messages while there is nothing new: others forget what is over when all have passed that moment."""
+"""The heartbeat interval of an idle link. Heartbeats carry the clocks that expiry and tombstone collection wait for."""
 APPLIED_A_STEP: Final = 50
-"""Keys or elements that received operations may touch before clients are served again. Plain strings do not count."""
+"""The number of keys or elements that received operations may touch before clients are served again. Plain strings do
+not count.
+"""
 CREDIT_MAX: Final = 800
-"""The most that local writes add to a step for the work that other members cause, or busy clients would starve it."""
+"""The most that local writes add to a step's budget for remote work. Without credit, busy clients would starve that
+work.
+"""
 
 
 class Exchange:
-    """``send`` gives bytes to a member, and says whether they left; ``journal`` keeps what came."""
+    """Replicates one node's eventual databases to and from its peers.
+
+    ``send`` passes bytes to a member and returns whether the link accepted them. ``journal`` appends records to the
+    local log.
+    """
 
     def __init__(
         self, store: Store, send: Callable[[str, bytes], bool], journal: Callable[[list[bytes]], None], limits: Limits
@@ -69,33 +78,35 @@ class Exchange:
         self.peers: dict[str, Peer] = {}
         self.counters = Counters()
         self.on_received: Callable[[], None] = lambda: None
-        """Called after other members' changes were applied: from a message, or later from the backlog."""
+        """Called after remote changes were applied, either directly from a message or later from the inbox."""
         self._send = send
         self._journal = journal
         self.retention = Retention(store, limits.retained_bytes, limits.grace_s, limits.away_s)
         self._merge: Merge | None = None
         self._inbox: deque[tuple[str, Peer, Message]] = deque()
-        """Messages that wait for the end of a merge. None is confirmed, so the senders' windows bound them."""
+        """Messages that wait for a merge to finish. They are unacknowledged, so the senders' windows bound
+        the queue.
+        """
         store.staged.clear()  # transfers that a crash interrupted
         self._applied = 0
         """The cost of the operations received since the last step, less the credit for local writes."""
         self._credit = 0
         self._written: int | None = None
-        """Local operations since the last step of expiry, if that left keys that are due."""
+        """The number of local operations since the last expiry step, or None if that step left no keys due."""
 
-    # ------------------------------------------------------------ here
+    # ------------------------------------------------------------ local changes
     def publish(self, told: list[Told]) -> None:
-        """Commands of this node did these."""
+        """Log operations that were produced on this node, and queue them for replication."""
         if self._merge is not None:
             self._merge.note(told)
-        self._credit += 2 * len(self.peers) * len(told)  # each may write as much, and most operations arrive twice
+        self._credit += 2 * len(self.peers) * len(told)  # each peer may write as much; most operations arrive twice
         if self._written is not None:
             self._written += len(told)
         self.feed.add(told)
         self._journal([raw for _, _, raw in told])
 
     def set_members(self, members: Iterable[str], now: float) -> None:
-        """The others. One that has left is forgotten."""
+        """Set the names of the peers, and drop the state of any peer that has left."""
         names = set(members)
         self.feed.keep(KEPT_SHARE * self.limits.drain_threshold if names else 0, self.store.seen)
         for name in self.peers.keys() - names:
@@ -105,7 +116,7 @@ class Exchange:
 
     # ------------------------------------------------------------ links
     def link(self, name: str, up: bool, now: float) -> None:
-        """A link came up, or broke."""
+        """Handle the link to a peer coming up or going down."""
         peer = self.peers.get(name)
         if peer is not None:
             self.store.staged.pop(peer.replica, None)
@@ -137,9 +148,9 @@ class Exchange:
         peer.answered = peer.heard
         return True
 
-    # ------------------------------------------------------------ what comes
+    # ------------------------------------------------------------ receiving
     def receive(self, name: str, data: bytes, now: float) -> None:
-        """A message of a member. Raises ProtocolError for what no node of this version sends."""
+        """Handle a message from a peer. Raise ProtocolError if it cannot be decoded."""
         message = decode_message(data)
         peer = self.peers.get(name)
         if peer is None or not peer.up:
@@ -154,11 +165,11 @@ class Exchange:
         if message.hello is not None:
             self._greeted(name, peer, message, now)
         elif message.number != peer.heard + 1:
-            return  # of before a hello that is on its way
+            return  # sent before a hello that is still in flight
         peer.heard = message.number
         if message.merging:
             peer.moved_s = now
-        if message.head:  # no shard waits there any more, so an unfinished transfer was cancelled
+        if message.head:  # the sender has no shard left to send, so an unfinished transfer was cancelled
             self.store.staged.pop(peer.replica, None)
         if message.heard > peer.confirmed:
             peer.confirmed, peer.moved_s = message.heard, now
@@ -199,7 +210,7 @@ class Exchange:
             self._hello(name, peer, now, greet=False)
 
     def _take(self, peer: Peer, message: Message, now: float) -> bool:
-        """Operations and states; False when they have to come again."""
+        """Apply and log a message's operations and shard states. Return False if the session must restart."""
         raws: list[bytes] = []
         try:
             self._join(peer, message, now, raws)
@@ -212,7 +223,7 @@ class Exchange:
         return peer.up and peer.known is not None
 
     def _join(self, peer: Peer, message: Message, now: float, raws: list[bytes]) -> None:
-        """Apply a message, and leave in it the operations that must wait. ``raws`` collects what has taken effect."""
+        """Apply a message, leaving in it the operations that must wait. Append the applied records to ``raws``."""
         store = self.store
         latest = store.clock.wall_ms() + self.limits.skew_ms
         operations, at = message.operations, 0
@@ -272,9 +283,9 @@ class Exchange:
             self._merge = merge
 
     def _work_off(self, now: float) -> None:
-        """Do one step of the merge, or handle the messages that waited for it."""
+        """Run one step of the current merge, then handle queued messages if the merge has finished."""
         for peer in self.peers.values():
-            peer.moved_s = now  # its confirmations may be in the inbox
+            peer.moved_s = now  # its acknowledgements may be in the inbox
         self._continue_merge()
         while self._merge is None and self._inbox:
             name, peer, message = self._inbox.popleft()
@@ -284,7 +295,7 @@ class Exchange:
                     return
 
     def _announce_floor(self, shard: int, now: float, source: Peer | None = None) -> None:
-        """Hold back a shard's operations from members that lack changes which are not in the feed."""
+        """Hold back a shard's operations from peers that lack changes which are not in the backlog."""
         for other in self.peers.values():
             if other.export is not None and other.export.shard == shard:
                 other.export = None  # its operations would not account for the change
@@ -295,7 +306,8 @@ class Exchange:
             other.inform.add(shard)
 
     def _force_full_sync(self, now: float) -> None:
-        """Make every member merge this node's state, by taking in each shard a stamp that no operation has.
+        """Make every peer merge this node's state, by adding to each shard's version vector a timestamp of no
+        operation.
 
         Other members may have applied increments to sums that were dropped here. A merge drops them there too.
         """
@@ -307,16 +319,17 @@ class Exchange:
                 self._announce_floor(shard, now)
 
     def adopt(self, state: State) -> None:
-        """Join a shard of another member. Operations that are not remembered here one by one came with it."""
+        """Merge a peer's shard state, and raise the backlog's floor because its changes are not in the backlog."""
         vector = {replica_of(stamp): stamp for stamp in state.vector}
         if not contains(self.store.seen[state.shard], vector):
             join(self.feed.floor[state.shard], state.vector)
         adopt(self.store, state)
 
     def _begin_anew(self, peer: Peer, now: float) -> None:
-        """Something does not fit: after a pause both say again what they have heard of.
+        """Restart the session: after a pause, both sides exchange version vectors again.
 
-        What is on its way until then follows on what was not taken: if it fitted, that would pass for heard of.
+        Messages in flight are ignored until then. They follow operations that were not applied, so applying them would
+        make the version vector cover a gap.
         """
         peer.known, peer.not_before, peer.heard = None, now + BEAT_S, AWAITS_HELLO
 
@@ -326,27 +339,27 @@ class Exchange:
         return self._merge is not None or bool(self._inbox)
 
     def pending(self, peer: Peer) -> int:
-        """Operations that wait for a member."""
+        """Return the number of backlog operations that have not been processed for ``peer`` yet."""
         return self.feed.head - max(peer.at, self.feed.first)
 
     def holding(self, position: int) -> int:
-        """How many members surely have all that :attr:`Feed.head` counted up to ``position``."""
+        """Return how many connected peers have acknowledged the backlog up to ``position`` (a :attr:`Feed.head`)."""
         return sum(peer.up and peer.reached >= position for peer in self.peers.values())
 
     def has_heard(self, name: str, time_ms: int) -> bool:
-        """Whether all is here that a member knew at this time of its clock."""
+        """Return whether this node has received everything that a peer had at ``time_ms`` on the peer's clock."""
         peer = self.peers.get(name)
         return peer is not None and peer.clock_ms > time_ms
 
     def ask(self, now: float) -> None:
-        """Have all of them say how far they are."""
+        """Ask every peer to acknowledge immediately."""
         for peer in self.peers.values():
             peer.asked = True
         self.step(now)
 
-    # ------------------------------------------------------------ what goes
+    # ------------------------------------------------------------ sending
     def step(self, now: float) -> None:
-        """Tell every member what it lacks; after each write, and now and then."""
+        """Send every peer what it is missing. Call this after each write and periodically."""
         self._applied, self._credit = -min(self._credit, CREDIT_MAX), 0
         if self._applying:
             self._work_off(now)
@@ -373,7 +386,7 @@ class Exchange:
         )
 
     def _keep_alive(self, now: float) -> None:
-        """A member that timed out during a long merge would answer the writes since then with another full sync."""
+        """Send heartbeats during a long merge. A peer that timed out would start another full sync."""
         for name, peer in self.peers.items():
             if peer.up and peer.known is not None and now >= max(peer.spoke_s + BEAT_S, peer.not_before):
                 self._tell(name, peer, Message(0, 0, merging=True), now)
@@ -388,7 +401,7 @@ class Exchange:
             peer.restore_at_s = now + peer.restore_gap_s
 
     def more_in_s(self, now: float) -> float | None:
-        """When there is more to be told, in seconds; None when nothing waits but for others."""
+        """Return the seconds until :meth:`step` has more to do, or None if progress depends only on peers."""
         if self._applying:
             return 0.0
         waits = [
@@ -400,20 +413,20 @@ class Exchange:
         return min(waits, default=None)
 
     def _next(self, name: str, peer: Peer, now: float) -> None:
-        """One message: a shard, or operations; a beat when there is nothing."""
+        """Send the peer's next message: shard state, operations, or a heartbeat if there is nothing to send."""
         assert peer.known is not None
         if peer.at < self.feed.first:
             self._skip(peer)
         if (peer.doubts or peer.inform) and now >= peer.asked_s + RETRY_S:
             self._talk_of_shards(name, peer, peer.known, now)
         if peer.whole and self._send_shard(name, peer, peer.known, now):
-            # Operations wait, unless the feed might drop them: then the shards that are done would be sent again.
+            # Operations wait, unless the backlog might drop them: then the shards that are done would be sent again.
             piling_up = self.pending(peer) > self.limits.drain_threshold or self.feed.half_full
             if now < peer.not_before or not piling_up:
                 return
         behind = peer.at < peer.backlog
         found, at = self._missing(peer, self.limits.drain_batch if behind else 1 << 30)
-        # Whatever is still in peer.whole has not arrived, so the peer must not conclude that it has everything.
+        # Shards still queued for a full sync have not arrived, so the peer must not conclude that it is caught up.
         caught_up = at == self.feed.head and not peer.whole
         if found or (caught_up and (peer.asked or now - peer.spoke_s >= BEAT_S)):
             head = 0 if peer.whole else at
@@ -433,17 +446,17 @@ class Exchange:
                 self.counters.drained += len(found)
                 peer.not_before = now + self.limits.drain_delay_s
         elif at < self.feed.head:
-            peer.not_before = now + RETRY_S  # there are doubts
+            peer.not_before = now + RETRY_S  # a shard's operations are being held back
         peer.at = at
 
     def _send_shard(self, name: str, peer: Peer, known: list[Vector], now: float) -> bool:
-        """Send the next shard that the peer needs whole. False if there is none, or all of them are withheld."""
+        """Send the next shard that needs a full sync. Return False if there is none, or all have quarantined keys."""
         if peer.export is not None:
             lacks = peer.whole[peer.export.shard]
             if lacks is None or not contains(known[peer.export.shard], lacks):
                 self._send_chunk(name, peer, peer.export, known, now)
                 return True
-            peer.export = None  # another member was faster
+            peer.export = None  # the peer got the changes from another member
         for shard, lacks in list(peer.whole.items()):
             if lacks is not None and contains(known[shard], lacks):
                 del peer.whole[shard]
@@ -458,7 +471,7 @@ class Exchange:
         return False
 
     def _send_chunk(self, name: str, peer: Peer, export: Export, known: list[Vector], now: float) -> None:
-        """Continue a transfer. If that fails, the shard stays in ``peer.whole`` and a new transfer begins."""
+        """Send the next chunk of a transfer. If the transfer cannot continue, the shard stays queued for a new one."""
         peer.export = None
         if export.position < self.feed.first:
             return
@@ -474,7 +487,7 @@ class Exchange:
             join(known[export.shard], chunk.vector)
 
     def _talk_of_shards(self, name: str, peer: Peer, known: list[Vector], now: float) -> None:
-        """Say and ask of what shards have heard. One of which the member does not hear enough from others goes there."""
+        """Exchange version vectors for held-back shards, and queue a full sync of those that the peer still lacks."""
         for shard, until in list(peer.doubts.items()):
             floor = self.feed.floor[shard]
             if until <= now or contains(known[shard], floor):
@@ -487,18 +500,18 @@ class Exchange:
             peer.inform.clear()
 
     def _below(self, known: list[Vector]) -> dict[int, Vector | None]:
-        """What is not remembered one by one, of the shards where some of that has not been heard of."""
+        """Return the backlog's floor for each shard in which ``known`` is behind that floor."""
         floor = self.feed.floor
         return {shard: dict(floor[shard]) for shard in range(SHARDS) if not contains(known[shard], floor[shard])}
 
     def _lacks(self, known: list[Vector]) -> Iterator[int]:
-        """The numbers of operations that whoever has heard of ``known`` has not heard of."""
+        """Yield the backlog positions of the operations that the version vectors ``known`` do not cover."""
         for number, (shard, stamp, _) in enumerate(self.feed.told, self.feed.first):
             if not covers(known[shard], stamp):
                 yield number
 
     def _skip(self, peer: Peer) -> None:
-        """Too much is waiting: the shards in question go whole."""
+        """Stop streaming to a peer that is too far behind, and queue a full sync of the affected shards."""
         assert peer.known is not None
         self.counters.skipped += 1
         waiting = {
@@ -512,7 +525,9 @@ class Exchange:
         peer.at = peer.backlog = self.feed.head
 
     def _missing(self, peer: Peer, most: int) -> tuple[list[Told], int]:
-        """What the peer has not heard of, from where it is on, and how far that goes."""
+        """Return up to ``limit`` operations that the peer lacks, and the backlog position at which the search
+        stopped.
+        """
         assert peer.known is not None
         found: list[Told] = []
         at, size = peer.at, 0
@@ -534,7 +549,7 @@ class Exchange:
                 size += len(raw)
         return found, at
 
-    # ------------------------------------------------------------ comparing
+    # ------------------------------------------------------------ anti-entropy
     def _question(self, peer: Peer, now: float) -> Check | None:
         if now - peer.checked_s < self.limits.check_s:
             return None
@@ -549,7 +564,7 @@ class Exchange:
         return None
 
     def _compare(self, name: str, peer: Peer, check: Check, now: float) -> None:
-        """Only where both have heard of the same can anything be said."""
+        """Compare a peer's shard digest with the local digest. This is meaningful only if the version vectors match."""
         shard = check.shard
         if sorted(self.store.seen[shard].values()) != check.vector:
             return
@@ -558,9 +573,9 @@ class Exchange:
             peer.whole[shard] = None
             self._tell(name, peer, Message(0, 0, wants=[shard]), now)
 
-    # ------------------------------------------------------------ forgetting
+    # ------------------------------------------------------------ garbage collection
     def forget(self, now: float) -> bool:
-        """What is over is forgotten when all members have heard of it. True: call again soon, more is to be done."""
+        """Remove expired keys and tombstones that all members have passed. Return True if more work remains."""
         if self._merge is not None:
             return False
         # While behind, also remove one key for each local write since the last step, or writes could outrun expiry.

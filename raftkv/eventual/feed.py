@@ -1,4 +1,4 @@
-"""What this node could still tell others one by one."""
+"""The replication backlog: recent operations that can still be sent to peers individually."""
 
 from __future__ import annotations
 
@@ -12,15 +12,16 @@ from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.stamps import Vector, hear
 
 KEPT_BYTES: Final = 128 * 1024 * 1024
-"""Most memory for operations that are remembered for members that may lack them."""
+"""The memory limit of the backlog, even for operations that a peer still needs."""
 NEAR_END: Final = 4
 TOLD_BYTES: Final = 250
-"""What one takes besides its encoded form."""
+"""The memory overhead of one operation, in addition to its encoded form."""
 
 
 class Feed:
-    """The latest operations that are known here, in the order in which they came; ``floor``: of what each shard had heard
-    before the first of them.
+    """The most recent local and remote operations, in the order in which this node applied them.
+
+    ``floor`` holds each shard's version vector from just before the oldest operation kept.
     """
 
     def __init__(self) -> None:
@@ -28,15 +29,15 @@ class Feed:
         self._kept = 0
         self._bytes = 0
         self.spare_bytes = KEPT_BYTES
-        """Most memory for operations that no connected member needs."""
+        """The memory limit for operations that no connected peer needs."""
         self.head = 1
-        """How many there ever were. The first stands for all that was here at the start: who is past it has heard of that."""
+        """The position of the next operation. Position 0 stands for all data that the node had at startup."""
         self.needed = 0
-        """From here on, a member that is up to date has still to be told."""
+        """The oldest position that a connected peer still has to be sent."""
         self.floor: list[Vector] = [{} for _ in range(SHARDS)]
 
     def keep(self, most: int, seen: list[Vector]) -> None:
-        """Remember so many from now on; 0: there is nobody to tell. ``seen``: of what each shard has heard."""
+        """Set how many operations to keep, or 0 if there are no peers. ``seen`` has each shard's version vector."""
         if bool(most) != bool(self._kept):
             self.told.clear()
             self._bytes = 0
@@ -45,7 +46,7 @@ class Feed:
 
     @property
     def first(self) -> int:
-        """The number of the oldest that is kept."""
+        """The position of the oldest operation kept."""
         return self.head - len(self.told)
 
     @property
@@ -54,14 +55,14 @@ class Feed:
         return 2 * self._bytes > KEPT_BYTES
 
     def since(self, number: int) -> Iterator[Told]:
-        """The operations from ``number`` on, found from the nearer end. Do not add any while iterating."""
+        """Iterate over the operations from position ``number`` on. Do not add operations while iterating."""
         left = self.head - number
         if left * NEAR_END < len(self.told):
             return reversed(list(islice(reversed(self.told), left)))
         return islice(self.told, number - self.first, None)
 
     def add(self, told: list[Told]) -> None:
-        """New ones."""
+        """Append operations, and drop the oldest if a limit is exceeded."""
         self.head += len(told)
         if not self._kept:
             return

@@ -1,4 +1,4 @@
-"""Exact numbers. Sums must not depend on the order in which their parts arrive, so nothing is rounded before it is shown."""
+"""Exact arithmetic for counters. A sum must not depend on the order of its terms, so only the result is rounded."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ Figure: TypeAlias = int | Fraction
 
 _DECIMAL: Final = re.compile(rb"([+-]?)(\d*)(?:\.(\d*))?(?:[eE]([+-]?\d{1,4}))?\Z")
 _DIGITS_MAX: Final = 4000
-"""CPython refuses to convert more than 4300 at once. Longer texts are no numbers here."""
+"""Longer strings are not treated as numbers. CPython refuses to convert more than 4300 digits."""
 _PACKED_DIGITS_MAX: Final = 4300
 """The longest integer that :func:`unpacked` can read, in this release and in earlier ones."""
 _PACKED_LIMIT: Final[int] = 10**_PACKED_DIGITS_MAX
 
 
 def of_text(text: bytes) -> Figure | None:
-    """The number that a string holds; None if it holds none, or one whose exponent is out of range."""
+    """Parse a decimal string. Return None if it is not a number or its exponent is out of range."""
     if len(text) > _DIGITS_MAX:
         return None
     if text.isdigit():
@@ -41,7 +41,9 @@ def _whole(figure: Fraction) -> Figure:
 
 
 def to_text(figure: Figure) -> bytes:
-    """As Redis writes it: decimal digits, no zeros at the end of a fraction. Denominators are of decimal fractions."""
+    """Format a number as Redis does, in decimal without trailing zeros. The number must be a finite decimal
+    fraction.
+    """
     if figure.denominator == 1:
         return b"%d" % figure.numerator if can_pack(figure) else str(Decimal(figure.numerator)).encode()
     places = figure.denominator.bit_length()  # at least as many as it has twos or fives
@@ -51,12 +53,12 @@ def to_text(figure: Figure) -> bytes:
 
 
 def of_score(score: float) -> Figure | None:
-    """The number that a score is; None for the infinite ones."""
+    """Return the exact value of a score, or None if the score is infinite."""
     return _whole(Fraction(score)) if math.isfinite(score) else None
 
 
 def to_score(figure: Figure) -> float:
-    """The nearest score."""
+    """Round an exact number to the nearest float score."""
     try:
         return float(figure)
     except OverflowError:
@@ -64,15 +66,17 @@ def to_score(figure: Figure) -> float:
 
 
 def can_pack(figure: Figure) -> bool:
-    """Whether :func:`packed` accepts it. A command whose sum is too long for that overwrites the value instead."""
+    """Return whether :func:`packed` can encode the number. A command whose sum is too long overwrites the value
+    instead.
+    """
     return abs(figure.numerator) < _PACKED_LIMIT and figure.denominator < _PACKED_LIMIT
 
 
 def packed(figure: Figure) -> str:
-    """For the log and the wire."""
+    """Encode a number for the log and the wire."""
     return str(figure)
 
 
 def unpacked(text: str) -> Figure:
-    """What :func:`packed` made a text of."""
+    """Decode the result of :func:`packed`."""
     return _whole(Fraction(text)) if "/" in text else int(text)

@@ -14,7 +14,7 @@ BATCH: Final = 64
 
 
 class Garbage:
-    """Collections that are no longer reachable from any key. They are emptied from the end, nested ones too."""
+    """A lazy-free queue for collections that no key refers to any more. Nested collections are emptied too."""
 
     def __init__(self) -> None:
         self._pending: deque[Iterator[None]] = deque()
@@ -23,7 +23,7 @@ class Garbage:
         return bool(self._pending)
 
     def add(self, steps: Iterator[None]) -> None:
-        """Queue an iterator of which each step frees about :data:`BATCH` objects."""
+        """Queue an iterator that frees about :data:`BATCH` objects per step."""
         self._pending.append(steps)
 
     def release(self, budget: int) -> None:

@@ -1,8 +1,8 @@
 """Merges a shard that arrived in chunks, in steps between which clients are served.
 
-In the log and in the version vector the merge is atomic: it happens at the last chunk. In memory, the keys switch to
-their merged value one at a time, and each at once, so a client never sees half a value. A large value is built beside
-the one in use. A local write to a key that has not switched counts as concurrent with the transfer, and is applied again
+In the log and in the version vector the merge is atomic: it happens at the last chunk. In memory, keys switch to their
+merged value one at a time, each atomically, so a client never sees half a value. A large value is built beside the
+value in use. A local write to a key that has not switched counts as concurrent with the transfer, and is applied again
 to the merged value. The caller must hold back the operations of other members until the merge has finished.
 """
 
@@ -27,7 +27,7 @@ from raftkv.eventual.states import merge_row
 from raftkv.eventual.store import Store
 
 Work: TypeAlias = Iterator[int]
-"""Yields the number of cells handled, wherever it may pause."""
+"""A resumable computation that yields the number of cells handled wherever it may pause."""
 
 
 def _vector(stamps: Iterable[Stamp]) -> Vector:
@@ -35,7 +35,9 @@ def _vector(stamps: Iterable[Stamp]) -> Vector:
 
 
 def stage(store: Store, chunk: Chunk, most: int) -> Merge | None:
-    """Keep a chunk, and return the merge if it is the last. Raises ValueError if an earlier one is missing."""
+    """Buffer a chunk, and return the merge if the chunk is the last. Raise ValueError if an earlier chunk is
+    missing.
+    """
     if not chunk.number:
         store.staged[chunk.sender] = deque()
     if len(store.staged.get(chunk.sender, ())) != chunk.number:
@@ -45,7 +47,10 @@ def stage(store: Store, chunk: Chunk, most: int) -> Merge | None:
 
 
 class Merge:
-    """Call :meth:`step` until it returns False, and pass every local operation to :meth:`note` meanwhile."""
+    """The incremental merge of one shard.
+
+    Call :meth:`step` until it returns False, and pass every local operation to :meth:`record_local` meanwhile.
+    """
 
     def __init__(self, store: Store, chunks: deque[Chunk], most: int) -> None:
         last = chunks[-1]
@@ -69,7 +74,7 @@ class Merge:
         store.observed = self._observed
 
     def step(self) -> bool:
-        """Do a bounded amount of work. True if more remains."""
+        """Do a bounded amount of work. Return True if more remains."""
         done, self._noted = -self._noted, 0
         try:
             while done < self._most:
@@ -95,7 +100,9 @@ class Merge:
             by_key.setdefault((operation.database, operation.key), []).append(operation)
 
     def _observed(self, number: int, key: bytes) -> Vector:
-        """What a local delete may remove: not the writes that are still waiting to be merged into the key."""
+        """Return the version vector for a local delete. It excludes writes that have not been merged into the
+        key yet.
+        """
         seen, replica = self._store.seen[shard_of(key)], self._store.clock.replica
         if shard_of(key) != self.shard or (number, key) in self._switched:
             return seen
@@ -150,7 +157,7 @@ class Merge:
         yield min(cost, self._most)
 
     def _rebuild(self, head: KeyRow, pieces: Iterator[KeyRow], mine: Vector, missing: list[Operation]) -> Work:
-        """Build the merged value beside the one in use, and switch to it."""
+        """Build a key's merged value beside the value in use, and then switch to it."""
         store, number, key = self._store, head.database, head.key
         view = store.views[number]
         held, live, built = view.quarantined.get(key), store.opened(view, key, self.shard), Entry()
@@ -189,7 +196,7 @@ class Merge:
     def _pairs(
         self, number: int, key: bytes, kind: int, received: Iterator[tuple[bytes, Cell]], merged: dict[bytes, object]
     ) -> Iterator[tuple[bytes, Cell, Cell] | None]:
-        """Each element of either side, with the local and the received cell; None for one that is merged already."""
+        """Yield each element of either side with its local and its received cell, or None if it is already merged."""
         view, empty = self._store.views[number], Cell({}, {})
 
         def current() -> Entry:

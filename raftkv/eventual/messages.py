@@ -1,6 +1,6 @@
-"""The form of what members of eventual databases tell each other; when they do, says :mod:`raftkv.eventual.exchange`.
+"""The wire format of replication messages. :mod:`raftkv.eventual.exchange` implements the protocol.
 
-Fields are added at the end only, each with a default: members of different versions talk to each other.
+Add fields only at the end, each with a default, because members of different versions talk to each other.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftkv.eventual.states import State
 
 
 class Check(msgspec.Struct, array_like=True, gc=False):
-    """A question whether a shard is the same there."""
+    """An anti-entropy probe: the sender's version vector and digest of one shard."""
 
     shard: ShardNumber
     vector: list[Stamp]
@@ -27,47 +27,47 @@ class Check(msgspec.Struct, array_like=True, gc=False):
 
 
 class Message(msgspec.Struct, array_like=True, gc=False):
-    """All that one member tells another."""
+    """The only message type of the replication protocol. Fields that do not apply keep their defaults."""
 
     number: int
-    """Counts the messages of this link, from 1."""
+    """The sequence number of the message on this link, from 1."""
     heard: int
-    """The number of the last message that came from there."""
+    """The sequence number of the last message that the sender has received on this link."""
     hello: dict[ShardNumber, list[Stamp]] | None = None
     greet: bool = False
-    """With a hello: the other shall say hello, too."""
+    """With ``hello``: whether the receiver must reply with its own hello."""
     operations: list[bytes] = []
     states: list[State] = []
     clock_ms: int = 0
-    """All is sent that this member knew at this time of its clock; 0: more will come."""
+    """The sender has now sent everything that it had at this time on its clock. 0 if more is to come."""
     passed: int = 0
-    """With it: how much of what the other has told had arrived by then (:attr:`Feed.head`)."""
+    """With ``clock_ms``: the position in the receiver's backlog that the sender had reached by that time."""
     head: int = 0
-    """How far these operations bring the receiver in the sender's feed."""
+    """The position in the sender's backlog that the receiver reaches with these operations."""
     check: Check | None = None
     """Sent by earlier releases and ignored: their digests are computed differently."""
     wants: list[ShardNumber] = []
-    """Shards that the other shall send whole."""
+    """The shards whose full state the sender requests."""
     hurry: bool = False
-    """Somebody waits for the other to confirm this."""
+    """Whether the receiver should acknowledge at once, because a client is waiting."""
     shards: dict[ShardNumber, list[Stamp]] = {}
-    """Of what some shards have heard by now."""
+    """The sender's current version vectors of some shards."""
     ask: list[ShardNumber] = []
-    """Shards of which the sender wants to know that."""
+    """The shards whose version vectors the sender requests."""
     absent: dict[str, int] = {}
     """With ``clock_ms``: the members that the sender is not connected to, and the last contact with each."""
     chunk: Chunk | None = None
-    """In place of ``states``, from cluster version 4 on."""
+    """A piece of a shard transfer. Replaces ``states`` from cluster version 4 on."""
     probe: Check | None = None
     merging: bool = False
-    """The sender is merging a shard, and confirms nothing until it has finished."""
+    """Whether the sender is merging a shard. It acknowledges nothing until the merge has finished."""
 
 
 _decode: Final = msgspec.msgpack.Decoder(Message).decode
 
 
 def decode_message(data: bytes) -> Message:
-    """Raises ProtocolError for what no node of this version sends."""
+    """Decode a message. Raise ProtocolError if it is malformed."""
     try:
         return _decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -1,7 +1,7 @@
-"""What one write did to one key, as it travels between nodes and stands in the log.
+"""The wire and log format of CRDT operations and of key states.
 
-An operation names what it took the place of. So a receiver needs to have heard of that first (:meth:`Operation.needs`);
-in which order it hears of the rest does not matter.
+An operation lists the writes that it supersedes. A receiver must have applied those first
+(:meth:`Operation.missing_dependency`). Otherwise operations commute.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from raftkv.eventual.shards import shard_of
 from raftkv.eventual.stamps import Stamp, Vector, replica_of
 
 Payload: TypeAlias = bytes | float
-"""Of a string, a field or an element: the bytes; of a member of a sorted set: its score; of a set's: nothing (``b""``)."""
+"""The value in a cell: bytes for a string, field or list element, the score for a sorted set, ``b""`` for a set."""
 
 FOREVER: Final = 1 << 62
-"""A deadline that never comes: what PERSIST says, and it wins over all others."""
+"""The deadline that PERSIST writes. It never arrives, and it wins over all concurrent deadlines."""
 KEY_TTLS: Final = 2
 """The first format with :data:`BIRTH` and :data:`WHOLE_KEY`. Nodes that support only cluster version 3 cannot read it."""
 BIRTH: Final = 5
-"""In place of a kind: a part whose only cell has one empty write for each creation of a container at the key."""
+"""A pseudo value type: a part whose only cell has one empty write for each creation of a container at the key."""
 
 
 class Cut(msgspec.Struct, array_like=True, gc=False, frozen=True):
-    """The part of a replica's sum that was seen, and counts no more."""
+    """The observed total of a replica's sum, which an overwrite or delete cancels."""
 
     epoch: Stamp
     stamp: Stamp
@@ -33,45 +33,46 @@ class Cut(msgspec.Struct, array_like=True, gc=False, frozen=True):
 
 
 class Change(msgspec.Struct, array_like=True, gc=False):
-    """Of one cell."""
+    """The change that an operation makes to one cell."""
 
     element: bytes
-    """Field, member, place in a list; empty for a string."""
+    """The hash field, set member or list position. Empty for a string."""
     value: Payload | None = None
-    """Written now; None: nothing."""
+    """The new value, or None if the change writes no value."""
     gone: list[Stamp] = []
-    """Earlier writes that it takes the place of."""
+    """The timestamps of the earlier writes that this change supersedes."""
     cuts: list[Cut] = []
     total: tuple[Stamp, str] | None = None
-    """Epoch, and all that this replica has added in it."""
+    """For an increment: the epoch of this replica's sum, and the sum's new total."""
 
 
 class Part(msgspec.Struct, array_like=True, gc=False):
-    """Of the content of one kind at the key."""
+    """The changes that an operation makes to the key's value of one type."""
 
     kind: int
     changes: list[Change]
     wiped: bool = False
-    """Before them: all writes are gone that the operation's context covers."""
+    """Whether all writes that the operation's context covers are removed before the changes apply."""
 
 
 Anchor: TypeAlias = tuple[bytes, Stamp]
-"""An element, and what was written or counted there."""
+"""An element, and the timestamp of the write or sum in it that a deadline is attached to."""
 WHOLE_KEY: Final[Anchor] = (b"", b"")
-"""As its first anchor, marks a deadline that only an operation naming it can remove."""
+"""As the first anchor of a deadline, marks that only an operation that lists the deadline can remove it."""
 
 
 class Life(msgspec.Struct, array_like=True, gc=False):
-    """A deadline, in place of earlier ones."""
+    """The change that an operation makes to a key's TTL. It supersedes the deadlines listed in ``gone``."""
 
     gone: list[Stamp]
     at_ms: int = 0
-    """0: none is set."""
+    """The new expiry time, or 0 if none is set."""
     over: list[Anchor] = []
-    """What it was set for. After :data:`WHOLE_KEY`: the writes and sums of a string, or the births of a container.
+    """The writes that the deadline is attached to.
 
-    Without that mark, the deadline is removed with the last of its anchors: the string that it was written with or, in
-    format 1, a few elements of a container.
+    After :data:`WHOLE_KEY` come the writes and sums of a string, or the creation timestamps of a container. Without
+    that marker, the deadline is removed with the last of its anchors: the string that it was written with or, in format
+    1, a few elements of a container.
     """
 
 
@@ -84,27 +85,27 @@ class Operation(msgspec.Struct, array_like=True, gc=False):
     parts: list[Part]
     life: Life | None = None
     context: list[Stamp] = []
-    """With a wiped part: the newest stamps that were heard of, one for each replica."""
+    """With a wiped part: the writer's version vector, as one timestamp per replica."""
     shard: int = -1
-    """Of FLUSHDB, which has no key: all is gone there that the context covers, but for sums."""
+    """For FLUSHDB, which has no key: the shard in which everything that the context covers is removed, except sums."""
 
     @property
     def place(self) -> int:
-        """The shard that it is about."""
+        """The shard that the operation applies to."""
         return shard_of(self.key) if self.shard < 0 else self.shard
 
     @property
     def cuts(self) -> bool:
-        """Whether it cuts sums off."""
+        """Whether the operation cuts any sum."""
         return any(change.cuts for part in self.parts for change in part.changes)
 
     @property
     def purges(self) -> bool:
-        """Whether it deletes a quarantined key. No other operation wipes a string."""
+        """Whether the operation deletes a quarantined key. No other operation wipes a string."""
         return bool(self.parts) and self.parts[0].kind == 0 and self.parts[0].wiped
 
     def needs(self, vector: Vector) -> Stamp | None:
-        """Something that must be heard of first, and is not in ``vector``."""
+        """Return a timestamp that the operation causally depends on and ``vector`` does not cover, or None."""
         found = vector.get
         for part in self.parts:
             for change in part.changes:
@@ -122,11 +123,11 @@ class Operation(msgspec.Struct, array_like=True, gc=False):
 
 
 Told: TypeAlias = tuple[int, Stamp, bytes]
-"""An operation on its way: its shard, its stamp, and its encoded form."""
+"""An operation ready for replication: its shard, its timestamp and its encoded form."""
 
 
 class SumRow(msgspec.Struct, array_like=True, gc=False):
-    """A sum of one replica, in a state."""
+    """The serialized state of one replica's sum."""
 
     epoch: Stamp
     stamp: Stamp
@@ -136,7 +137,7 @@ class SumRow(msgspec.Struct, array_like=True, gc=False):
 
 
 class CellRow(msgspec.Struct, array_like=True, gc=False):
-    """One cell, in a state."""
+    """The serialized state of one cell."""
 
     element: bytes
     writes: list[tuple[Stamp, Payload]]
@@ -144,17 +145,17 @@ class CellRow(msgspec.Struct, array_like=True, gc=False):
 
 
 class KeyRow(msgspec.Struct, array_like=True, gc=False):
-    """Everything that is known of one key."""
+    """The serialized CRDT state of one key."""
 
     database: int
     key: bytes
     parts: list[tuple[int, list[CellRow]]]
     deadlines: list[tuple[Stamp, int, list[Anchor]]] = []
-    """Stamp, time, and what it was set for."""
+    """The timestamp, expiry time and anchors of each deadline."""
 
     @property
     def plain(self) -> tuple[Stamp, Payload] | None:
-        """The only write of a string without a deadline."""
+        """The only write of a string without a deadline. None for any other key."""
         if len(self.parts) == 1 and not self.deadlines:
             ((kind, cells),) = self.parts
             if kind == 0 and len(cells) == 1 and len(cells[0].writes) == 1 and not cells[0].sums:
@@ -168,5 +169,7 @@ decode_row: Final = msgspec.msgpack.Decoder(KeyRow).decode
 
 
 def database_of(record: bytes) -> int:
-    """Of an encoded operation; it stands behind the stamp. -1 for what is none."""
+    """Read the database number, which follows the timestamp, from an encoded operation. Return -1 if it is
+    too short.
+    """
     return record[17] if len(record) > 17 else -1

@@ -17,17 +17,17 @@ RESTORE_LAST_S: Final = 600.0
 
 @dataclass(slots=True)
 class Limits:
-    """Settings of the exchange."""
+    """Tunable limits of the replication protocol."""
 
     drain_threshold: int = 10_000
-    """More operations than this are not sent one by one: the member gets whole shards."""
+    """A peer that is missing this many operations gets a full sync of the affected shards instead."""
     drain_batch: int = 200
     drain_delay_s: float = 0.02
     drain_errors: int = 3
     skew_ms: int = 60_000
-    """Clocks of others may be ahead by so much."""
+    """How far a peer's clock may be ahead of the local clock."""
     check_s: float = 5.0
-    """Between two comparisons of a shard with one member."""
+    """The interval between anti-entropy probes to one peer."""
     away_s: float = 3600.0
     """A member that is absent for this long is excused even within the budget (see :mod:`.retention`)."""
     chunk_cells: int = 500
@@ -40,43 +40,47 @@ class Limits:
 
 @dataclass(slots=True)
 class Peer:
-    """What is known of one member."""
+    """The replication state of the link to one peer."""
 
     up: bool = False
     known: list[Vector] | None = None
-    """Of what its shards have heard; None until it says so."""
+    """The peer's version vector for each shard. None until its hello arrives."""
     at: int = 0
-    """The next of the feed to be looked at for it."""
+    """The next backlog position to consider for the peer."""
     backlog: int = 0
-    """What was in the feed when it came back is sent in small pieces up to here."""
+    """The backlog's head when the peer reconnected. Operations before it are sent in small, throttled batches."""
     whole: dict[int, Vector | None] = field(default_factory=dict)
-    """Shards that it gets whole, unless it hears of all this from others meanwhile."""
+    """Shards queued for a full sync. A sync is cancelled if the peer reaches the given version vector by
+    other means.
+    """
     doubts: dict[int, float] = field(default_factory=dict)
-    """Shards that came whole from another member. Nothing more is told of them before this one has heard of what was new:
-    from others, or it gets them whole, too, at this time.
+    """Shards whose operations are held back, each with a timeout.
+
+    This node merged a full state of each from another member. The peer must get those changes first, from another
+    member or, after the timeout, by a full sync from this node.
     """
     inform: set[int] = field(default_factory=set)
-    """Shards of which it is to be told what they have heard of."""
+    """The shards whose version vectors must be sent to the peer."""
     export: Export | None = None
-    """The transfer of one of ``whole`` that is under way."""
+    """The shard transfer in progress, for one of the shards in ``full_sync``."""
     replica: bytes = b""
-    """The sender of its last chunk."""
+    """The replica ID in the last chunk that the peer sent."""
     asked_s: float = 0.0
     sent: int = 0
     confirmed: int = 0
     marks: deque[tuple[int, int]] = field(default_factory=deque)
-    """Messages on their way, and how far in the feed each brings the peer."""
+    """Unacknowledged messages: the sequence number of each, and the backlog position that it brings the peer to."""
     reached: int = 0
-    """So much of the feed it surely has."""
+    """The backlog position that the peer has acknowledged."""
     asked: bool = False
-    """Somebody waits for it to say so."""
+    """Whether a client is waiting for the peer's acknowledgement."""
     heard: int = 0
     answered: int = 0
-    """Of those, what it was told has arrived."""
+    """The last message number that this node has acknowledged to the peer."""
     head: int = 0
-    """How far it has told its feed."""
+    """The position in the peer's backlog up to which this node has received operations."""
     passed: int = 0
-    """How much of this node's feed it has surely heard, and told all that it knew before."""
+    """The position in this node's backlog that the peer had reached when it last reported having sent everything."""
     clock_ms: int = 0
     not_before: float = 0.0
     errors: int = 0
@@ -85,24 +89,24 @@ class Peer:
     checked_s: float = 0.0
     shard: int = 0
     turn: int = 0
-    """How often all shards were compared."""
+    """The number of completed anti-entropy rounds over all shards."""
     restore_at_s: float = 0.0
     restore_gap_s: float = RESTORE_FIRST_S
 
     def require(self, shard: int, stamps: Iterable[Stamp]) -> None:
-        """Send a shard whole, unless the member gets these stamps, and all that were required before, from others."""
+        """Queue a full sync of a shard, unless the peer gets ``stamps`` and all earlier required ones elsewhere."""
         lacks = self.whole.setdefault(shard, {})
         if lacks is not None:
             join(lacks, stamps)
 
     @property
     def needed(self) -> int:
-        """The oldest operation of the feed that may still be sent to it."""
+        """The oldest backlog position that may still be sent to the peer."""
         return self.at if self.export is None else min(self.at, self.export.position)
 
 
 class Counters:
-    """For metrics."""
+    """Replication counters that are exported as metrics."""
 
     def __init__(self) -> None:
         self.drains = 0

@@ -24,11 +24,11 @@ from raftkv.eventual.operations import CellRow, Change, Cut, KeyRow, Operation, 
 from raftkv.eventual.stamps import Stamp, Vector, contains, covers, hear, join, replica_of
 
 Report: TypeAlias = Callable[[Exception, int, bytes | None], None]
-"""Receives an unexpected exception, the database, and the key if that is being quarantined."""
+"""A callback that receives an unexpected exception, the database, and the key if a key is being quarantined."""
 
 
 def reraise(error: Exception, _database: int, _key: bytes | None) -> None:
-    """The :data:`Report` of tools and simulators, which must fail on a bug instead of surviving it."""
+    """Raise ``error``. Tools and simulators use this :data:`Report`, because they must fail on a bug."""
     raise error
 
 
@@ -39,9 +39,9 @@ class Quarantined:
         self.database = database
         self.key = key
         self.vector = dict(seen)
-        """Covers every operation received here that may have changed the key."""
+        """A version vector that covers every operation received here that may have changed the key."""
         self._sums: dict[tuple[int, bytes, Stamp], Cut] = {}
-        """The latest total of each sum by kind, element and epoch. A delete must name sums; it need not name writes."""
+        """The latest total of each sum by type, element and epoch. A delete must list sums; it need not list writes."""
 
     def note_mark(self, mark: Mark | None) -> None:
         """Track the sums that were in memory when the exception occurred."""
@@ -79,18 +79,18 @@ class Quarantined:
             self._sums[kind, element, latest.epoch] = latest
 
     def purge(self, stamp: Stamp, seen: Vector) -> Operation:
-        """The operation that deletes everything at the key that ``seen`` covers, without reading the key."""
+        """Return the operation that deletes everything at the key that ``seen`` covers, without reading the key."""
         parts = [Part(kind, [], wiped=True) for kind in range(len(NAMES))]
         for (kind, element, _), cut in self._sums.items():
             parts[kind].changes.append(Change(element, cuts=[cut]))
         return Operation(stamp, self.database, self.key, parts, context=list(seen.values()))
 
     def is_purged_by(self, operation: Operation) -> bool:
-        """Whether nothing of the key is left after ``operation``."""
+        """Return whether nothing of the key is left after ``operation``."""
         return operation.purges and contains({replica_of(one): one for one in operation.context}, self.vector)
 
     def tombstones(self) -> KeyRow:
-        """The state of the purged key: its cut sums, which a concurrent increment may continue."""
+        """Return the state of the purged key: its cut sums, which a concurrent increment may continue."""
         parts: dict[int, dict[bytes, CellRow]] = {}
         for (kind, element, epoch), cut in self._sums.items():
             cell = parts.setdefault(kind, {}).setdefault(element, CellRow(element, []))

@@ -8,9 +8,9 @@ from typing import Final
 from raftkv.eventual.stamps import Stamp, Vector, contains, hear
 
 CHUNK: Final = 256
-"""Writes between two checkpoints."""
+"""The number of writes between two checkpoints."""
 SHARE: Final = 8
-"""The journal holds about one write for so many elements of the container."""
+"""The journal holds about one write per this many elements of the container."""
 
 
 class Recency:
@@ -23,9 +23,9 @@ class Recency:
 
     def __init__(self) -> None:
         self.bound: Vector = {}
-        """Covers every write so far."""
+        """A version vector that covers every write so far."""
         self.top: tuple[Stamp, bytes] = (b"", b"")
-        """The highest stamp so far, and its element."""
+        """The highest timestamp so far, and its element."""
         self.chunks: deque[tuple[Vector, list[bytes]]] = deque([({}, [])])
 
     def note(self, element: bytes, stamp: Stamp, size: int) -> None:
@@ -41,7 +41,9 @@ class Recency:
             self.top = (stamp, element)
 
     def since(self, context: Vector) -> list[bytes] | None:
-        """The elements that may have a write that ``context`` does not cover. None if the journal is too short."""
+        """Return the elements that may have a write that ``context`` does not cover, or None if the journal is too
+        short.
+        """
         found: list[bytes] = []
         if contains(context, self.bound):
             return found

@@ -1,11 +1,12 @@
-"""Removes expired keys and tombstones, and bounds how many of them an absent member can hold up.
+"""Garbage-collects expired keys and tombstones, and bounds how many of them an absent member can hold up.
 
-Normally they are removed once every member has passed them: a member may have extended the TTL, or be incrementing the
-deleted counter. When those held up by absent members exceed the budget, the node stops waiting, in two stages:
+Normally an item is removed once it is causally stable, that is, once every member has passed it. Until then a member
+may have extended the TTL, or be incrementing the deleted counter. When the items held up by absent members exceed the
+budget, the node stops waiting, in two stages:
 
-* *Excused.* A member can only extend a TTL or continue a sum that it has received. So whatever was created after the
-  last contact between it and any present member is removed, and only older items stay *pinned*. They are bounded by the
-  data that existed when the member left, and none of its writes is lost.
+* *Excused.* A member can only extend a TTL or continue a sum that it has received. So items created after its last
+  contact with any present member are removed, and only older items stay *pinned*. They are bounded by the data that
+  existed when the member left, and none of its writes is lost.
 * *Abandoned.* Pinned items are removed too, if they exceed the budget while ``maxmemory`` is nearly reached, or if they
   grow by another budget because the last contact keeps advancing. The member's increments to those sums and its
   extensions of those TTLs are lost.
@@ -24,11 +25,11 @@ from raftkv.eventual.stamps import COUNT_BITS, ms_of
 from raftkv.eventual.store import Store
 
 EXPIRED_A_STEP: Final = 50
-"""Expired keys that are looked at before clients are served again."""
+"""The number of expired keys examined in one step, before clients are served again."""
 TOMBSTONE_BYTES: Final = 700
 GENERATION_BYTES: Final = 120
 EXPIRED_BYTES: Final = 400
-"""Estimates; the last is in addition to the key and its value."""
+"""Estimated memory per item. ``EXPIRED_BYTES`` is in addition to the key and its value."""
 MAXMEMORY_SHARE: Final = 8
 """The budget is at most ``maxmemory`` divided by this."""
 
@@ -36,7 +37,7 @@ Stage: TypeAlias = Literal["present", "awaited", "excused", "abandoned"]
 
 
 class Progress(Protocol):
-    """What the exchange knows of a member."""
+    """The replication progress of a peer, as far as garbage collection needs it."""
 
     up: bool
     clock_ms: int
@@ -45,17 +46,19 @@ class Progress(Protocol):
 
 @dataclass(slots=True)
 class Presence:
-    """Whether this node waits for a member."""
+    """Tracks whether garbage collection waits for a member."""
 
     caught_up_s: float
     """When the member last reported that it had sent everything."""
     stage: Stage = "present"
     contact_ms: int = 0
-    """The member has no stamp of a present member that is later than this. 0: unknown since this node started."""
+    """An upper bound on the timestamps that the member has received from present members. 0 if unknown since
+    startup.
+    """
 
 
 class Retention:
-    """Decides when expired keys and tombstones are removed. Call :meth:`step` periodically."""
+    """Decides when expired keys and tombstones are removed. Call :meth:`expire` and :meth:`collect` periodically."""
 
     def __init__(self, store: Store, budget_bytes: int, grace_s: float, away_s: float) -> None:
         self.members: dict[str, Presence] = {}
@@ -67,14 +70,14 @@ class Retention:
         self._budget_bytes, self._grace_s, self._away_s = budget_bytes, grace_s, away_s
         self._started_ms = self._peek_ms()
         self._generations: deque[tuple[int, int]] = deque()
-        """Pairs of a feed position and the generation of tombstones that ended there."""
+        """Pairs of a backlog position and the generation of tombstones that ended there."""
         self._collectable = 0
         """The newest generation that every awaited member has passed."""
         self._expired: OrderedDict[tuple[int, bytes], int] = OrderedDict()
         """Expired keys that are kept for absent members, and their sizes."""
         self._expired_bytes = 0
         self._review_keys = self._review_tombstones = 0
-        """How many of the kept items must be decided again, because a member's stage has changed."""
+        """The number of kept items that must be reconsidered because a member's stage has changed."""
         self._excused_ms = self._baseline_bytes = 0
         """The horizon when a member was last excused, and the bytes that are pinned up to it."""
 
@@ -94,12 +97,12 @@ class Retention:
         return len(self._store.pinned) * TOMBSTONE_BYTES + self._expired_bytes
 
     def _peek_ms(self) -> int:
-        """The hybrid clock's time, without advancing it."""
+        """Return the hybrid clock's time without advancing the clock."""
         return max(self._store.clock.wall_ms(), self._store.clock.time >> COUNT_BITS)
 
     # ------------------------------------------------------------ members
     def set_members(self, names: Iterable[str], now: float) -> None:
-        """Track these members, and release what was kept for others."""
+        """Track the named members, and release the items that were kept for removed members."""
         before, self.members = self.members, {name: self.members.get(name) or Presence(now) for name in names}
         if before.keys() - self.members.keys():
             self._review()
@@ -133,7 +136,7 @@ class Retention:
         self._review_keys, self._review_tombstones = len(self._expired), len(self._store.pinned)
 
     def _horizon_ms(self) -> int:
-        """The time of the newest stamp that an excused member may have; 0 if there is no such member."""
+        """Return the time of the newest timestamp that an excused member may have, or 0 if no member is excused."""
         excused = [one for one in self.members.values() if one.stage == "excused"]
         return max((one.contact_ms or self._started_ms for one in excused), default=0)
 
@@ -156,7 +159,9 @@ class Retention:
 
     # ------------------------------------------------------------ removing
     def expire(self, peers: Mapping[str, Progress], now: float, extra: int) -> tuple[list[Told], bool]:
-        """Remove a step's worth of expired keys, plus ``extra``. Returns the operations, and whether more may be due."""
+        """Remove one step's worth of expired keys plus ``extra``. Return the operations, and whether more may
+        be due.
+        """
         for name, peer in peers.items():
             if peer.up:
                 self.note_contact(name)
@@ -184,7 +189,7 @@ class Retention:
         return True
 
     def _requeue(self, most: int) -> None:
-        """Return up to ``most`` kept keys and as many tombstones to the store's queues."""
+        """Return up to ``limit`` kept keys, and as many tombstones, to the store's queues."""
         for _ in range(min(most, self._review_keys, len(self._expired))):
             (number, key), size = self._expired.popitem(last=False)
             self._expired_bytes -= size
@@ -194,7 +199,10 @@ class Retention:
         self._review_tombstones = max(self._review_tombstones - most, 0)
 
     def collect(self, peers: Mapping[str, Progress], head: int, publish: Callable[[list[Told]], None]) -> bool:
-        """Collect some tombstones that every awaited member has passed. ``head`` is the feed's. True if more remain."""
+        """Collect some tombstones that every awaited member has passed. Return True if more remain.
+
+        ``head`` is the head of the replication backlog.
+        """
         awaited = [peer for name, peer in peers.items() if self.members[name].stage in ("present", "awaited")]
         passed = min((peer.passed for peer in awaited), default=head)
         if generation := self._store.next_generation():

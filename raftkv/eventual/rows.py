@@ -11,7 +11,7 @@ from raftkv.eventual.view import View
 
 
 def row_of(number: int, view: View, key: bytes, mark: Mark) -> KeyRow:
-    """The full state of a key, tombstones included."""
+    """Return the full CRDT state of a key, including tombstones."""
     if isinstance(mark, Entry):
         return _entry_row(mark, number, key)
     if isinstance(mark, Cell):
@@ -29,7 +29,7 @@ def _entry_row(entry: Entry, database: int, key: bytes) -> KeyRow:
 
 
 def merge_entry(entry: Entry, row: KeyRow, mine: Vector, theirs: Vector, home: Home) -> None:
-    """Join what another node knows of the key."""
+    """Merge another replica's state of a key into ``entry``, given the local and the remote version vector."""
     parts = dict(row.parts)
     if entry.births or BIRTH in parts:
         births = entry.birth_cell()

@@ -1,4 +1,4 @@
-"""Runs commands on eventual databases: the same functions, and note is taken of what they change."""
+"""Runs the ordinary command handlers on eventual databases, and captures their changes as CRDT operations."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from raftkv.protocol.replies import Reply
 SUMS: Final = frozenset({
     "INCR", "DECR", "INCRBY", "DECRBY", "INCRBYFLOAT", "HINCRBY", "HINCRBYFLOAT", "ZINCRBY", "CINCR", "CDECR", "CINCRBY",
 })  # fmt: skip
-"""Commands that add to a number: what several nodes add is summed. So does ZADD with INCR."""
+"""Increment commands, whose concurrent effects are added up. ZADD with INCR is treated the same way."""
 FIRST: Final = frozenset({"SETNX", "MSETNX", "HSETNX", "RENAMENX"})
-"""Commands that mean "if nobody else has", which one node cannot know. So does SET with NX."""
+"""Set-if-absent commands, whose guarantee one node cannot give alone. SET with NX is treated the same way."""
 ELSEWHERE: Final = frozenset({"MOVE", "SWAPDB"})
-"""Commands that work on two databases. So does COPY with DB."""
+"""Commands that work on two databases. COPY with DB is treated the same way."""
 ABSENT: Final = {
     "stream": "streams: nodes that do not hear each other would give entries in another order",
     "json": "JSON documents: nodes that do not hear each other would overwrite each other's changes",
@@ -27,7 +27,7 @@ ABSENT: Final = {
 """The groups of commands that are refused, and why."""
 FLUSHES: Final = frozenset({"CLEAR", "FLUSHDB", "FLUSHALL"})
 _LOOKED_AT: Final = SUMS | FIRST | ELSEWHERE | {"SET", "COPY", "ZADD"} | FLUSHES
-"""Those of which it is not enough to know what they have changed."""
+"""Commands that need special handling, because capturing their changes afterwards is not enough."""
 _DELETES: Final = frozenset({"DEL", "UNLINK", "DELETE", "MDEL"})
 INTERRUPTED: Final = (
     "internal error: the command may have been applied in part. This is a bug in raftkv; see the server log"
@@ -57,9 +57,9 @@ def _refusal(name: str, argv: Argv, database: int, *, strict: bool) -> CommandEr
 
 
 class EventualRunner(Runner):
-    """``done`` gets the operations, in order.
+    """Runs commands on eventual databases and passes the resulting operations to ``done``, in order.
 
-    A command that raises an unexpected exception is answered with an error. Whatever it had changed by then is logged and
+    A command that raises an unexpected exception gets an error reply. Whatever it had changed by then is logged and
     replicated like any other write, because the previous value of a string is no longer known.
     """
 
@@ -80,23 +80,23 @@ class EventualRunner(Runner):
         self._sums = {name for name in self._direct if TABLE[name].full_name in SUMS}
 
     def finish(self, database: int) -> None:
-        """Tell what was changed since the last time. Whoever has run commands calls this afterwards."""
+        """Publish the changes made since the last call. Call this after running commands."""
         self._found += self._store.captured(database)
         if self._found:
             found, self._found = self._found, []
             self._done(found)
 
     def evict(self, database: int, keys: list[bytes]) -> int:
-        """Delete keys on every node, as DEL would. Returns how many were there."""
+        """Delete keys on every node, as DEL would. Return how many of them existed."""
         self._found += self._store.captured(database)
         gone = self._store.views[database].delete_all(keys)
         self._found += self._store.captured(database)
-        if not self._running:  # else the commands that are running may still look at what they have captured
+        if not self._running:  # running commands may still need their captured operations
             self.finish(database)
         return gone
 
     def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        if self._running:  # called by a script, which an exception must end as a whole
+        if self._running:  # called by a script, which an exception must abort as a whole
             return [self._run_one(context, argv) for argv in commands]
         replies: list[Reply] = []
         self._running = True
@@ -119,7 +119,7 @@ class EventualRunner(Runner):
         return self._add(context, argv) if argv[0] in self._sums and len(argv) > 1 else self._look_at(context, argv)
 
     def _recover(self, database: int, error: Exception, captured: int) -> RaftKVError:
-        """Bring log and memory back in line after an exception; ``captured`` operations predate the command."""
+        """Make the log and memory consistent after an exception. ``captured`` operations predate the command."""
         self._store.report(error, database, None)
         view = self._store.views[database]
         changed = dict.fromkeys([*view.told, *(content.key for content in view.home.touched)])
@@ -129,7 +129,7 @@ class EventualRunner(Runner):
         return UnknownOutcomeError(INTERRUPTED) if changed or len(self._found) > captured else InternalError()
 
     def _run_beside_quarantine(self, context: Context, argv: Argv) -> Reply:
-        """Run a command in a database that has quarantined keys. They can only be deleted."""
+        """Run a command in a database that has quarantined keys. Such keys can only be deleted."""
         try:
             command = lookup(argv)
         except CommandError as error:
@@ -165,7 +165,7 @@ class EventualRunner(Runner):
         if name in SUMS or (name == "ZADD" and b"INCR" in {word.upper() for word in argv[2:6]}):
             return self._add(context, argv)
         if name in FLUSHES:
-            self._capture()  # what comes before and what comes after are not the same
+            self._capture()  # keep the writes before the flush apart from those after it
         (reply,) = super().run(context, (argv,))
         if name in FLUSHES:
             self._capture()
@@ -176,7 +176,7 @@ class EventualRunner(Runner):
             self._found += self._store.captured(number)
 
     def _add(self, context: Context, argv: Argv) -> Reply:
-        """What is added is known only from what was there before."""
+        """Run an increment command. The amount is derived by comparing the value before and after."""
         database = context.db_index
         self._found += self._store.captured(database)
         if argv[1] in self._store.views[database].quarantined:  # by that capture

@@ -1,8 +1,8 @@
-"""Eventual databases on disk: what a log entry holds, and what a snapshot.
+"""The log entry and snapshot formats of eventual databases.
 
-An entry is a row of operations and of shards that came whole, in the order in which they took effect here. A snapshot is a
-row of shards, each with its length before it. Both are read as what others tell is: a node that starts is a new replica,
-and its former life another one.
+A log entry is a sequence of operations, shard states and chunks, in the order in which they took effect on this node. A
+snapshot is a sequence of length-prefixed shard states. Both are loaded as if a peer had sent them: a restarted node is
+a new replica, and its previous incarnation is just another replica.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _decode: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 def entry_of(records: list[bytes], form: int = VERSION) -> bytes:
-    """A log entry."""
+    """Encode records as a log entry."""
     return bytes([form]) + _encode(records)
 
 
 def replay(store: Store, entry: bytes) -> None:
-    """Do what an entry says."""
+    """Apply the records of a log entry to the store."""
     _read_format(store, entry)
     try:
         for record in _decode(entry[1:]):
@@ -59,7 +59,7 @@ def _read_format(store: Store, data: bytes) -> None:
 
 
 def dump(store: Store) -> Iterator[bytes]:
-    """A snapshot. Raises InvariantError if a key is quarantined: loading the snapshot would delete that key."""
+    """Yield a snapshot. Raise InvariantError if a key is quarantined: loading the snapshot would delete that key."""
     yield bytes([store.format])
     for shard in range(SHARDS):
         if store.seen[shard]:
@@ -71,7 +71,7 @@ def dump(store: Store) -> Iterator[bytes]:
 
 
 def load(store: Store, chunks: Iterable[bytes]) -> None:
-    """What :func:`dump` wrote, in chunks of any length."""
+    """Load a snapshot that :func:`dump` wrote. The chunks may have any length."""
     held, begun = bytearray(), False
     for chunk in chunks:
         held += chunk

@@ -1,4 +1,4 @@
-"""Shards: parts of the keys by hash slot. Each is heard of, compared, and sent whole by itself."""
+"""Shards: ranges of hash slots. Each shard has its own version vector and digest, and is the unit of a full sync."""
 
 from __future__ import annotations
 
@@ -11,9 +11,8 @@ from raftkv.store.slots import SLOTS, key_slot
 SHARD_BITS: Final = 6
 SHARDS: Final = SLOTS >> SHARD_BITS
 ShardNumber: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=SHARDS)]
-"""In what comes from elsewhere."""
+"""A shard number that is range-checked when it is decoded."""
 
 
 def shard_of(key: bytes) -> int:
-    """The shard that a key is in."""
     return key_slot(key) >> SHARD_BITS

@@ -1,11 +1,12 @@
-"""Stamps: when and where something was written, and what a node has heard of.
+"""Hybrid logical clock timestamps and version vectors.
 
-A stamp is 14 bytes: milliseconds since the epoch (6), a count within them (2), the replica (6). As bytes they compare by
-time, then by replica, and no two are equal. The time is that of a hybrid logical clock (Kulkarni et al. 2014): it follows
-the wall clock, and is later than everything that was seen before.
+A timestamp is 14 bytes: milliseconds since the epoch (6), a logical counter (2) and the replica ID (6). Timestamps
+compare as bytes, by time and then by replica. They are unique, so a timestamp is also the dot that identifies a write.
+The time comes from a hybrid logical clock (Kulkarni et al. 2014): it follows the wall clock, and is later than every
+timestamp observed before.
 
-A replica is one life of one node: a number drawn at random at each start. So nothing that a node forgot in a crash, or
-that came back with an old copy of its disk, can make it use a stamp again.
+A replica is one incarnation of a node, with an ID drawn at random at each start. So a node cannot reuse a timestamp,
+even after it lost data in a crash or was restored from an old copy of its disk.
 """
 
 from __future__ import annotations
@@ -20,44 +21,44 @@ COUNT_BITS: Final = 16
 
 Stamp: TypeAlias = bytes
 Vector: TypeAlias = dict[bytes, Stamp]
-"""Replica to the newest of its stamps that was heard of; so were all before it."""
+"""Maps each replica to its newest timestamp received. All earlier writes of that replica have been received too."""
 
 
 def replica_of(stamp: Stamp) -> bytes:
-    """Where it was written."""
+    """Return the ID of the replica that issued a timestamp."""
     return stamp[TIME_BYTES:]
 
 
 def ms_of(stamp: Stamp) -> int:
-    """When it was written, in ms since the epoch."""
+    """Return the physical time of a timestamp, in milliseconds since the epoch."""
     return int.from_bytes(stamp[:TIME_BYTES], "big") >> COUNT_BITS
 
 
 def covers(vector: Vector, stamp: Stamp) -> bool:
-    """Whether ``stamp`` was heard of."""
+    """Return whether a version vector includes ``stamp``."""
     return vector.get(stamp[TIME_BYTES:], b"") >= stamp
 
 
 def contains(vector: Vector, other: Vector) -> bool:
-    """Whether all that ``other`` has heard of was heard of."""
+    """Return whether ``vector`` includes every timestamp that ``other`` includes."""
     return all(vector.get(replica, b"") >= stamp for replica, stamp in other.items())
 
 
 def hear(vector: Vector, stamp: Stamp) -> None:
-    """Hear of ``stamp``, and of all before it."""
+    """Advance a version vector to include ``stamp`` and all earlier timestamps of its replica."""
     replica = stamp[TIME_BYTES:]
     if vector.get(replica, b"") < stamp:
         vector[replica] = stamp
 
 
 def join(vector: Vector, stamps: Iterable[Stamp]) -> None:
-    """:func:`hear` of all of them."""
+    """Advance a version vector to include all of ``stamps``."""
     for stamp in stamps:
         hear(vector, stamp)
 
 
 class HybridClock:
-    """Gives one replica its stamps."""
+    """The hybrid logical clock that issues one replica's timestamps."""
 
     __slots__ = ("replica", "time", "wall_ms")
 
@@ -65,24 +66,24 @@ class HybridClock:
         self.replica = replica
         self.wall_ms = wall_ms
         self.time = 0
-        """Of the newest stamp: ms since the epoch, and a count within them."""
+        """The time of the newest timestamp: milliseconds since the epoch, followed by the logical counter."""
 
     def next(self) -> Stamp:
-        """Later than all that were given or met, and than the last look at the time."""
+        """Issue a timestamp later than all that were issued or observed, and than the last read of :attr:`now_ms`."""
         self.time += 1
         return self.time.to_bytes(TIME_BYTES, "big") + self.replica
 
     @property
     def coming(self) -> Stamp:
-        """What :meth:`next` will give."""
+        """The timestamp that :meth:`next` will return."""
         return (self.time + 1).to_bytes(TIME_BYTES, "big") + self.replica
 
     def meet(self, stamp: Stamp) -> None:
-        """Something of another replica was seen."""
+        """Advance the clock to at least the time of a remote timestamp."""
         self.time = max(self.time, int.from_bytes(stamp[:TIME_BYTES], "big"))
 
     @property
     def now_ms(self) -> int:
-        """The time, which never goes back. Whoever runs commands looks at it first."""
+        """The current time, which never decreases. Read it before running commands, to catch up with the wall clock."""
         self.time = max(self.time, self.wall_ms() << COUNT_BITS)
         return self.time >> COUNT_BITS

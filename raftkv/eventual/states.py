@@ -1,4 +1,4 @@
-"""All that is known in one shard: what a member gets that lacks too much, and what a snapshot is made of."""
+"""The full CRDT state of a shard, as sent to a peer that is far behind and as stored in snapshots."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from raftkv.eventual.store import Store
 from raftkv.eventual.view import View
 
 SHARD_MARK: Final = b"S"
-"""In the log: a shard that came whole. An operation, an array in MessagePack, cannot begin with it."""
+"""The prefix of a shard state in the log. An operation is a MessagePack array, so it cannot begin with this byte."""
 
 
 class State(msgspec.Struct, array_like=True, gc=False):
-    """``vector``: of what the shard has heard."""
+    """A shard's version vector and the encoded state of all its keys."""
 
     shard: ShardNumber
     vector: list[Stamp]
@@ -30,18 +30,18 @@ decode_state: Final = msgspec.msgpack.Decoder(State).decode
 
 
 def state_of(store: Store, shard: int) -> State | None:
-    """As it is now; None while a key of the shard is quarantined."""
+    """Return the current state of a shard, or None while one of its keys is quarantined."""
     rows = rows_of(store, shard)
     return None if rows is None else State(shard, list(store.seen[shard].values()), rows)
 
 
 def adopt(store: Store, state: State) -> None:
-    """Join what another node, or this one in a former life, knew of a shard."""
+    """Merge a shard state from a peer or from an earlier incarnation of this node."""
     merge(store, state.shard, map(decode_row, state.rows), {replica_of(stamp): stamp for stamp in state.vector})
 
 
 def rows_of(store: Store, shard: int) -> list[bytes] | None:
-    """Everything that is known in a shard, each key encoded. None if a key of it is quarantined."""
+    """Return the encoded state of each key in a shard, or None if one of its keys is quarantined."""
     found = []
     for number, view in store.views.items():
         for key, mark in list(view.entries[shard].items()):
@@ -53,7 +53,7 @@ def rows_of(store: Store, shard: int) -> list[bytes] | None:
 
 
 def merge(store: Store, shard: int, rows: Iterable[KeyRow], theirs: Vector) -> None:
-    """Join another node's :func:`rows_of` of a shard, and hear of all that it has heard of there."""
+    """Merge a peer's :func:`rows_of` of a shard, and join the peer's version vector into the local one."""
     mine = store.seen[shard]
     found = {(row.database, row.key): row for row in rows}
     for number, view in store.views.items():
@@ -82,7 +82,7 @@ def merge(store: Store, shard: int, rows: Iterable[KeyRow], theirs: Vector) -> N
 
 
 def merge_row(store: Store, view: View, row: KeyRow, mine: Vector, theirs: Vector) -> None:
-    """Join one key at once."""
+    """Merge the state of one key in a single step."""
     number, key = row.database, row.key
     shard = shard_of(key)
     known = view.entries[shard].get(key)

@@ -1,7 +1,7 @@
-"""The eventual databases of one node: commands change them from here, operations of other nodes from there.
+"""The eventual databases of one node, changed by local commands and by operations from peers.
 
-Nothing that is heard twice counts twice: each shard knows of which stamps it has heard. What a node lacks is sent as
-operations, or as the state of whole shards; both come to the same.
+Delivery is idempotent: each shard's version vector records which operations have been applied. Missing changes arrive
+as operations or as full shard states, and both lead to the same result.
 """
 
 from __future__ import annotations
@@ -40,25 +40,26 @@ from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import key_slot
 
 PATIENCE_MS: Final = 2000
-"""An expired key is removed by another node than that which set its deadline after so long."""
+"""How long a node waits for the replica that set a deadline to remove the expired key, before removing it itself."""
 
 Tombstone: TypeAlias = tuple[int, bytes, int, DeadSum | None]
-"""Database, key, kind and dead sum; without a sum, the births and deadlines of a key that has no value."""
+"""Database, key, value type and cut sum. Without a sum, it stands for the leftover metadata of a key with no value."""
 
 
 class Store:
-    """``seen``: of what each shard has heard.
+    """Holds the CRDT state of all eventual databases on a node. ``seen`` has each shard's version vector.
 
-    An unexpected exception while a key is changed or read goes to ``report``, and the key is quarantined.
+    An unexpected exception while a key is changed or read is passed to ``report``, and the key is quarantined.
     """
 
     def __init__(self, replica: bytes, wall_ms: Callable[[], int], report: Report = reraise) -> None:
         self.report = report
         self.format = 1
-        """Of the operations that this node produces, and of its files. It rises with the cluster version, or on evidence
-        that another node has seen that version."""
+        """The format of the operations and files that this node writes. It rises with the cluster version, or on
+        evidence that another node has seen that version.
+        """
         self.withheld: Counter[int] = Counter()
-        """Shards that have quarantined keys, and how many."""
+        """The number of quarantined keys in each shard that has any."""
         self.failed_captures = 0
         """How often the change that a command made to a key could not be logged, and was discarded."""
         self.clock = HybridClock(replica, wall_ms)
@@ -78,7 +79,7 @@ class Store:
         self._generation = 1
 
     def open(self, number: int) -> View:
-        """An eventual database; a new one if this was none."""
+        """Return the eventual database ``number``, creating it if necessary."""
         view = self.views.get(number)
         if view is None:
             view = self.views[number] = self.keyspace.databases[number] = View(self.keyspace, self.clock)
@@ -86,9 +87,9 @@ class Store:
 
     # ------------------------------------------------------------ commands
     def captured(self, number: int, before: dict[bytes, bytes | None] | None = None) -> list[Told]:
-        """What commands have changed in a database since the last call.
+        """Return, as operations, the changes that commands have made to a database since the last call.
 
-        ``before``: they have added to numbers, and of strings this is what they were.
+        ``before`` is given if the commands were increments, and maps each key to its previous string value.
         """
         view = self.views[number]
         touched = view.home.touched
@@ -151,12 +152,12 @@ class Store:
     ) -> Operation | None:  # fmt: skip
         known = None if before is None else before.get(key)
         if not isinstance(mark, Entry):
-            # What its deadline was is known only if the command has left that alone.
+            # The previous deadline is known only if the command has not changed it.
             value, at_ms = view.raw(key), -1 if before is None else view.expiries.get(key, 0)
             old = known if known is not None else value if type(value) is bytes else b""
             mark = Entry() if mark is None else Entry.of_string(mark, old, at_ms)
         change = Capture(view, key, mark, self.format, written=written, sums=before is not None, before=known)
-        stamp = self.clock.next()  # later than the places of a list's new elements
+        stamp = self.clock.next()  # later than the positions of a list's new elements
         elements = mark.contents.get(LIST)
         operation = change.commit(
             number, stamp, self.observed(number, key) if self.observed else self.seen[shard_of(key)]
@@ -175,7 +176,7 @@ class Store:
                 self.conflicts.popped(change.element, cast("bytes", content.touched[change.element]), stamp)
 
     def _flushed(self, number: int, view: View) -> list[Told]:
-        """FLUSHDB: all that this node has heard of is gone."""
+        """Return the operations for FLUSHDB, which remove every write that this node has observed."""
         view.flushed = False
         found: list[Told] = []
         for shard, entries in enumerate(view.entries):
@@ -215,11 +216,11 @@ class Store:
             if shard_of(key) == operation.shard:
                 held.note_operation(operation)
 
-    # ------------------------------------------------------------ other nodes
+    # ------------------------------------------------------------ remote operations
     def receive(self, operation: Operation) -> bool:
-        """Do what was done elsewhere; False if that was heard of before.
+        """Apply a remote operation. Return False if it has been applied before.
 
-        What it :meth:`~Operation.needs` must have been heard of.
+        The caller must have checked :meth:`~Operation.missing_dependency`.
         """
         view = self.open(operation.database)
         key, stamp = operation.key, operation.stamp
@@ -245,7 +246,7 @@ class Store:
         return True
 
     def cost(self, operation: Operation) -> int:
-        """About how many keys or elements :meth:`receive` touches, so that a caller can pace itself."""
+        """Estimate how many keys or elements :meth:`receive` would touch, so that the caller can pace itself."""
         view = self.views.get(operation.database)
         if operation.shard >= 0 and view is not None:
             return 1 + len(view.entries[operation.shard])
@@ -254,9 +255,10 @@ class Store:
     def receive_strings(
         self, records: list[bytes], at: int, known: list[Vector] | None, latest_ms: int
     ) -> tuple[int, list[Told]]:
-        """:meth:`receive` for plain strings, up to the first record that is anything else; where that is, and what was new.
+        """Apply plain string writes on the fast path, from index ``at`` up to the first record of any other kind.
 
-        ``known``: of what the sender has heard.
+        Return the index of that record and the operations that were new. ``known`` has the sender's version vectors,
+        which are updated.
         """
         view = self.views.get(database_of(records[at]))
         if view is None or view.quarantined:
@@ -269,14 +271,14 @@ class Store:
         return at, found
 
     def opened(self, view: View, key: bytes, shard: int) -> Entry:
-        """The entry of a key, which the caller may change and must then pass to :meth:`settle`."""
+        """Return the entry of a key. The caller may change it, and must then pass it to :meth:`store_entry`."""
         mark = view.entries[shard].get(key)
         if isinstance(mark, Entry):
             return mark
         return Entry() if mark is None else Entry.of_string(mark, view.raw(key), view.expiries.get(key, 0))
 
     def settle(self, number: int, view: View, key: bytes, entry: Entry) -> None:
-        """Show what an entry says, and keep of it what has to be remembered."""
+        """Make an entry's value visible, store its metadata in the most compact form, and queue its new tombstones."""
         entry.tidy()
         shard, shown = shard_of(key), entry.shown
         view.put(key, None if shown is None else shown.value if shown.kind == TEXT else shown, entry.at_ms)
@@ -315,7 +317,7 @@ class Store:
         self.withheld -= Counter([shard_of(held.key)])
 
     def _defer(self, held: Quarantined, operation: Operation) -> None:
-        """Take an operation on a quarantined key. Only a purge has an effect."""
+        """Handle an operation on a quarantined key. Only a purge takes effect; other operations are only tracked."""
         if not held.is_purged_by(operation):
             held.note_operation(operation)
             return
@@ -380,7 +382,7 @@ class Store:
 
     # ------------------------------------------------------------ states
     def row(self, number: int, key: bytes) -> KeyRow | None:
-        """The writes and sums of a key, by kind; None if it has none."""
+        """Return the writes and sums of a key by value type, or None if the key has none."""
         view = self.views[number]
         mark = view.entries[shard_of(key)].get(key)
         if mark is None:
@@ -390,9 +392,10 @@ class Store:
         return row if row.parts else None
 
     def digest(self, shard: int, turn: int = 0) -> bytes | None:
-        """The same wherever the same operations were received. None if a key of the shard is quarantined.
+        """Return a shard's digest, or None if one of its keys is quarantined.
 
-        ``turn`` selects the sample of values (:mod:`raftkv.eventual.digests`). The cost does not grow with the shard.
+        Replicas that have applied the same operations have the same digest. ``sample_round`` selects the sample of
+        values (:mod:`raftkv.eventual.digests`). The cost does not grow with the shard.
         """
         if shard in self.withheld:
             return None
@@ -402,12 +405,13 @@ class Store:
             values ^= sample(number, view, shard, turn)
         return (writes % (1 << 64) << 64 | values).to_bytes(16, "big")
 
-    # ------------------------------------------------------------ forgetting
+    # ------------------------------------------------------------ garbage collection
     def remove_due(self, until_ms: int, most: int, keep: Callable[[int, bytes], bool]) -> tuple[list[Told], bool]:
-        """Remove up to ``most`` keys that expired before ``until_ms``, which all members have passed; and whether more may be due.
+        """Remove up to ``limit`` keys that expired before ``until_ms``, a time that all members have passed.
 
-        Whoever set the deadline does it for all; if it stops making progress, any other node. A key for which
-        ``keep`` is true stays, and is not due again before :meth:`View.requeue`.
+        Return the operations, and whether more keys may be due. The replica that set a deadline deletes the key for all
+        members; if it stops making progress, any other node does. A key for which ``keep`` returns true stays, and is
+        not due again before :meth:`View.requeue`.
         """
         found: list[Told] = []
         left = most
@@ -434,7 +438,7 @@ class Store:
         return found, not left
 
     def next_generation(self) -> int:
-        """End a generation of :attr:`graves`; its number, or 0 if there is none in it."""
+        """Close the current generation of :attr:`tombstones` and return its number, or 0 if it is empty."""
         if not self.graves or self.graves[-1][0] < self._generation:
             return 0
         self._generation += 1
@@ -448,9 +452,9 @@ class Store:
     def collect(self, generation: int, budget: int, horizon_ms: int = 0) -> tuple[list[Told], bool]:
         """Free deleted values, and up to ``budget`` tombstones of generations that all members have received.
 
-        Returns operations, and whether more is to be done. The operations remove births and deadlines without a value: if
-        each node just forgot them, a later write would meet them on some nodes only. Tombstones from up to ``horizon_ms``
-        are kept and pinned.
+        Return operations, and whether more work remains. The operations remove the creation timestamps and deadlines of
+        keys without a value: if each node dropped them independently, a later write would meet them on some nodes only.
+        Tombstones from up to ``horizon_ms`` are kept and pinned.
         """
         found: list[Told] = []
         graves = self.graves
@@ -489,7 +493,7 @@ class Store:
 
 
 def _remove_overdue(view: View, overdue: Overdue, until_ms: int, left: int) -> int:
-    """Look at up to ``left`` keys that another replica should have removed. Returns what remains of ``left``."""
+    """Examine up to ``left`` keys that another replica should have removed. Return what remains of ``left``."""
     keys = overdue.keys
     while left and keys:
         at_ms, key = keys[0]

@@ -1,5 +1,6 @@
-"""The usual writes, without what only unusual ones need: a change of elements, or of a number, in a value that is alone at
-its key and has no deadline. What they come to is what :mod:`raftkv.eventual.capture` would make of them.
+"""A fast path for capturing common writes: element changes and increments on a key with one type and no deadline.
+
+It produces the same operations as the general path in :mod:`raftkv.eventual.capture`.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from raftkv.eventual.stamps import Stamp, replica_of
 
 
 def usual_part(mark: Cell | Entry, value: Any, before: dict[bytes, bytes | None] | None, stamp: Stamp) -> Part | None:
-    """What has changed, which ``mark`` then knows, too. None: nothing has been done, look at all of it.
+    """Capture a change and update ``mark`` with it. Return None, changing nothing, if the general path is needed.
 
-    ``value`` is at the key now. ``before``: the command has added to a number, and if that was a string, it was this.
+    ``value`` is the key's current value. ``before`` is given for an increment, and has the previous value of a string.
     """
     if isinstance(mark, Cell):
         if not before or type(value) is not bytes:
@@ -47,7 +48,7 @@ def usual_part(mark: Cell | Entry, value: Any, before: dict[bytes, bytes | None]
 
 
 def _written(content: Content, stamp: Stamp) -> list[Change] | None:
-    """Each had one write, or none."""
+    """Capture the touched elements. Return None unless each had at most one write before."""
     marks, shown = content.marks, content.shown
     if any(isinstance(marks.get(element), Cell) for element in content.touched):
         return None
@@ -57,7 +58,7 @@ def _written(content: Content, stamp: Stamp) -> list[Change] | None:
         if value is not None:
             content.set_mark(element, stamp)
         elif mark is None:
-            continue  # it came and went
+            continue  # added and removed again
         else:
             content.set_mark(element, None)
         found.append(Change(element, value, [] if mark is None else [mark]))  # type: ignore[list-item]  # no Cell
@@ -67,7 +68,7 @@ def _written(content: Content, stamp: Stamp) -> list[Change] | None:
 def _counted(
     cell: Cell, numbers: Numbers, element: bytes, old: Payload | None, new: Payload | None, stamp: Stamp
 ) -> Change | None:
-    """A whole number was added to what this replica has already counted there."""
+    """Capture an integer increment to this replica's existing sum in the cell. Return None in any other case."""
     base, total = (None if one is None else numbers.read(one) for one in (old, new))
     if not isinstance(base, int) or not isinstance(total, int):
         return None

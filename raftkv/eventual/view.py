@@ -1,4 +1,4 @@
-"""An eventual database as commands see it: plain keys and values, and a note of what was changed."""
+"""An eventual database as commands see it: plain keys and values, with tracking of the keys that change."""
 
 from __future__ import annotations
 
@@ -28,28 +28,31 @@ if TYPE_CHECKING:
 
 _STAMP_BYTES: Final = 48
 _CELL_BYTES: Final = 550
-"""Of a counter, or of what several have written, about."""
+"""The approximate memory of a cell, which a counter or a concurrently written element needs."""
 _ENTRY_BYTES: Final = 550
 
 
 class Overdue:
-    """Keys whose deadlines one other replica has set, and which have expired."""
+    """The expired keys whose deadlines one other replica has set, and which that replica should remove."""
 
     __slots__ = ("keys", "progress_ms", "taken_over")
 
     def __init__(self) -> None:
         self.keys: deque[tuple[int, bytes]] = deque()
         self.progress_ms = 0
-        """When the first of them was last found to be removed."""
+        """The last time at which the first key in the queue was found to be removed."""
         self.taken_over = False
-        """That replica has stopped removing them, so this node does."""
+        """Whether that replica has stopped removing its keys, so that this node removes them."""
 
 
 class View(Database):
-    """``entries`` holds, shard by shard, what is known of each key: the stamp of a plain string, the cell of one
-    that several have written or counted, or an entry.
+    """An eventual database. ``entries`` holds each key's CRDT metadata, shard by shard.
 
-    Keys that have expired stay, unseen, until every member has passed that moment: one may have given them more time.
+    The metadata is a timestamp for a plain string, a cell for a counter or a concurrently written string, and an entry
+    otherwise.
+
+    An expired key is hidden but kept until every member has passed its expiry time, because a member may have extended
+    the TTL.
     """
 
     eventual = True
@@ -64,14 +67,14 @@ class View(Database):
         self.counted: list[dict[bytes, None]] = [{} for _ in range(SHARDS)]
         """For each shard, the keys that have sums."""
         self.told: dict[bytes, bool] = {}
-        """Keys that commands have changed, and whether a new value was stored."""
+        """The keys that commands have changed, each with whether a new value was stored."""
         self.overdue: dict[bytes, Overdue] = {}
         """Expired keys that another replica should remove, by that replica."""
         self.quarantined: dict[bytes, Quarantined] = {}
         self.flushed = False
         self.watched = self._note
 
-    # ------------------------------------------------------------ what commands do
+    # ------------------------------------------------------------ overrides used by commands
     def typed(self, key: bytes, kind: type[Any]) -> Any:
         value = self.get(key)
         if value is not None and type(value) is not kind and PLAIN.get(type(value)) is not kind:
@@ -90,7 +93,7 @@ class View(Database):
 
     def set(self, key: bytes, value: Any) -> None:
         self.told[key] = True  # first, so that the change is captured even if an exception interrupts it
-        super().set(key, value.copy() if type(value) in PLAIN else value)  # RENAME: what was there knows its own place
+        super().set(key, value.copy() if type(value) in PLAIN else value)  # RENAME: a CRDT value is bound to its key
         if self.ledger is not None:
             self.ledger.changed.add(key)  # it may become a counter
 
@@ -119,7 +122,7 @@ class View(Database):
 
     @property
     def strings(self) -> tuple[list[dict[bytes, Any]], dict[bytes, int]]:
-        """Where :func:`raftkv.fast.note_strings` finds values and deadlines."""
+        """The value and deadline dicts that :func:`raftkv.fast.note_strings` reads."""
         if not self._buckets:
             self._allocate()
         return self._buckets, self._expires
@@ -130,7 +133,7 @@ class View(Database):
         return super().key_bytes + KEY_BYTES + _STAMP_BYTES
 
     def weigh(self, key: bytes, value: Any, samples: int = 0) -> int:
-        """With what is known of who wrote it."""
+        """Estimate the memory of a key, including its CRDT metadata."""
         size = super().weigh(key, value, samples)
         if type(value) not in PLAIN:
             return size + _CELL_BYTES * (type(self.entries[shard_of(key)].get(key, b"")) is not bytes)
@@ -139,7 +142,9 @@ class View(Database):
         return size + _ENTRY_BYTES + getsizeof(marks) + _STAMP_BYTES * stamps + _CELL_BYTES * (len(marks) - stamps)
 
     def draw_expiring(self, count: int, rng: Random) -> list[bytes]:
-        """Keys that :meth:`due` has yielded are not in the index. The oldest deadlines stand in for their share."""
+        """Sample keys with a TTL. Keys that :meth:`due` has removed from the index are represented by the
+        oldest ones.
+        """
         total = len(self._expires)
         unindexed = count * (total - len(self._by_deadline)) // total if count < total else 0
         return [*islice(self._expires, unindexed), *super().draw_expiring(count - unindexed, rng)]
@@ -162,7 +167,7 @@ class View(Database):
         self.digests[shard] ^= change ^ _stored_digest(mark)
 
     def drop_uncounted(self, shard: int) -> None:
-        """After :meth:`clear`: forget the metadata of all keys of a shard that have no sums."""
+        """Drop the metadata of all keys of a shard that have no sums. Called after :meth:`clear`."""
         old = self.entries[shard]
         self.entries[shard] = {key: old.pop(key) for key in self.counted[shard]}
         self.digests[shard] = 0
@@ -170,9 +175,12 @@ class View(Database):
             self.digests[shard] ^= _stored_digest(mark)
         self.home.garbage.add(_drained_marks(old))
 
-    # ------------------------------------------------------------ what comes from elsewhere
+    # ------------------------------------------------------------ changes that are not captured
     def put(self, key: bytes, value: Any, at_ms: int) -> None:
-        """Show this (None: nothing) with this deadline (0: none, and it may have passed) and note nothing."""
+        """Set a key's visible value and deadline without recording a change.
+
+        A ``value`` of None removes the key. ``at_ms`` is 0 for no deadline, and may be in the past.
+        """
         slot = key_slot(key)
         if not self._buckets:
             self._allocate()
@@ -196,7 +204,7 @@ class View(Database):
         self.size += len(bucket) - before
 
     def drop(self, key: bytes) -> Mark | None:
-        """Forget a key without reading its value or producing an operation. Returns its metadata."""
+        """Drop a key without reading its value or producing an operation. Return its metadata."""
         self.size -= self.bucket(key_slot(key)).pop(key, None) is not None
         self._drop_deadline(key)
         if self.ledger is not None:
@@ -206,7 +214,7 @@ class View(Database):
         return mark
 
     def due(self, until_ms: int) -> Iterator[tuple[int, bytes]]:
-        """Keys that expired before ``until_ms``, each once."""
+        """Yield each key that expired before ``until_ms`` once, with its deadline."""
         while keys := self._by_deadline.due(until_ms, 1):
             at_ms = self._expires[keys[0]]
             self._by_deadline.discard(at_ms, keys[0])

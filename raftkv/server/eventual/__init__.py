@@ -1,6 +1,7 @@
-"""Eventual databases on this node: served to clients, told to the other members, kept on disk.
+"""Runs eventual databases on a node: serves clients, replicates to peers and persists to disk.
 
-A node loads this, and :mod:`raftkv.eventual`, only when it has such databases: whoever has none pays nothing for them.
+A node imports this package and :mod:`raftkv.eventual` only if it has eventual databases, so other nodes pay nothing for
+the feature.
 """
 
 from raftkv.server.eventual.backup import catch_up, write_snapshot

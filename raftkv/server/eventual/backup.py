@@ -22,7 +22,7 @@ from raftkv.server.clients import completed
 from raftkv.server.writes import PeerCalls
 
 DIRECTORY: Final = "eventual-backup"
-"""In the data directory, while the snapshot is written."""
+"""The temporary folder in the data directory that holds the snapshot while it is written."""
 CATCH_UP_S: Final = 30.0
 POLL_S: Final = 0.02
 META: Final = SnapshotMeta(0, 0, b"")
@@ -30,10 +30,10 @@ REMEDY: Final = "see the node's log; ask another node, or back up with --no-even
 
 
 async def catch_up(exchange: Exchange, calls: PeerCalls) -> list[str]:
-    """Wait until this node has every write that the other members had at this call. Returns those it may lack writes of.
+    """Wait until this node has every write that its peers had at this call. Return the peers it did not catch up with.
 
-    A member marks a message with its clock only when it has sent all that it has. Links are ordered, so a mark that
-    arrives after the answer to a request was made after that request. No two nodes' clocks are compared.
+    A member puts its clock into a message only when it has sent everything. Links are ordered, so a clock value that
+    arrives after the reply to a request was read after that request. The clocks of two nodes are never compared.
     """
 
     async def received(name: str) -> bool:
@@ -55,16 +55,17 @@ async def catch_up(exchange: Exchange, calls: PeerCalls) -> list[str]:
 
 
 async def write_snapshot(store: Store, data_dir: Path, level: int) -> OpenSnapshot:
-    """Have a child process write the store as it is now. The file has no name: closing it frees its space.
+    """Write a snapshot of the store in a forked child. The returned file is unlinked, so closing it frees its space.
 
-    Quarantined keys are left out. One call at a time. Raises CommandError.
+    Quarantined keys are left out. Calls must not overlap. Raises CommandError on failure.
     """
     place = data_dir / DIRECTORY
     try:
         snapshots = SnapshotStore(str(place))
 
         def write() -> None:
-            # Only in the child. Members would take an omitted key for deleted, but a restored cluster never meets them.
+            # This affects only the child. Peers would treat an omitted key as deleted, but a restored cluster never
+            # meets them.
             store.withheld.clear()
             writer = snapshots.begin(META, level)
             for chunk in dump(store):
@@ -85,10 +86,10 @@ async def write_snapshot(store: Store, data_dir: Path, level: int) -> OpenSnapsh
 
 
 async def _run_forked(work: Callable[[], None]) -> int:
-    """The child's exit status. Cancelling kills it."""
+    """Run ``work`` in a forked child and return its exit status. Cancellation kills the child."""
     child = forked.start("snapshot of eventual databases for a backup", work)
     try:
-        while (status := forked.ended(child)) is None:  # noqa: ASYNC110 -- the end of a child raises no event
+        while (status := forked.ended(child)) is None:  # noqa: ASYNC110 -- a child's exit raises no event
             await asyncio.sleep(POLL_S)
     except asyncio.CancelledError:
         os.kill(child, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""The log and the snapshots of eventual databases: the same code as the cluster's log, in directories of their own."""
+"""The log and snapshots of eventual databases. They use the same code as the Raft log, in their own directories."""
 
 from __future__ import annotations
 
@@ -30,21 +30,24 @@ _log: Final = logs.get_logger("raftkv.server")
 
 @dataclass(slots=True)
 class Saved:
-    """What this node's disk holds of them, ready to go on with."""
+    """The recovered store of the eventual databases, with their open log and snapshot store."""
 
     store: Store
     log: Log
     snapshots: SnapshotStore
     writer: ForkedWriter
     covered: int
-    """The newest entry that a snapshot covers."""
+    """The index of the newest log entry that a snapshot covers."""
     directory: str
     writing: int = 0
     unchecked: int = 0
     """After a failed snapshot: how many shards have yet to be searched for a key that cannot be encoded."""
 
     def care(self, log_bytes_max: int) -> bool:
-        """Now and then: a snapshot when the log has grown. When it is there, the log is cut: then True, and it needs a sync."""
+        """Start a snapshot when the log has grown, and compact the log once the snapshot is written.
+
+        Call this periodically. Return True if the log was compacted and needs a sync.
+        """
         if self.unchecked:
             self.unchecked -= 1
             rows_of(self.store, self.unchecked)  # quarantines and reports such a key, which the child process cannot do
@@ -66,7 +69,7 @@ class Saved:
 
 
 def report(error: Exception, database: int, key: bytes | None) -> None:
-    """Count and log an unexpected exception, and name the key that it put in quarantine."""
+    """Count and log an unexpected exception, and log the key that it caused to be quarantined."""
     internal_errors.report("eventual", error, database=database)
     if key is not None:
         _log.error(
@@ -80,7 +83,10 @@ def open_saved(
     settings: Settings, path: str, wall_ms: Callable[[], int], *, files: Files | None = None,
     draw: Callable[[int], bytes] = secrets.token_bytes, make_writer: type[ForkedWriter] = ForkedWriter,
 ) -> Saved:  # fmt: skip
-    """Found, or new. Raises RaftKVError for what is damaged. ``draw`` gives random bytes."""
+    """Recover the eventual databases from ``path``, or create empty storage there.
+
+    ``draw`` returns random bytes. Raises RaftKVError if the files are corrupt.
+    """
     place = Path(path)
     store = Store(draw(REPLICA_BYTES), wall_ms, report)
     options = LogOptions(

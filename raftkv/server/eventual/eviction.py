@@ -1,14 +1,14 @@
 """Eviction in eventual databases. An eviction is an ordinary replicated delete, so anti-entropy cannot undo it.
 
-All members see the same excess. If each freed it, they would together free it several times. So every byte of it is
-assigned, without a leader:
+All members see the same excess over ``maxmemory``. If each freed it, they would together free it several times. So
+every byte of the excess is assigned to a member, without a leader:
 
-* Growth from a node's own clients is freed by that node, in the same turn. Other members receive writes and deletes
-  together.
+* Growth from a node's own clients is freed by that node, in the same event loop iteration. Other members receive the
+  writes and the deletes together.
 * Growth from other members is freed only beyond the slack, as when a partition heals. These victims are taken in an
   order that all members share, so members that evict at the same time evict the same keys.
-* The rest (a lowered limit, growth of linearizable databases) is freed by the connected member with the lowest name. The
-  others take over one by one if the excess does not fall.
+* The rest (a lowered limit, growth of linearizable databases) is freed by the connected member with the lowest name.
+  The other members take over one by one if the excess does not fall.
 
 This module does no I/O and reads no clock of its own.
 """
@@ -26,20 +26,22 @@ from raftkv.machine.forced_eviction import in_common_order
 from raftkv.server.memory import Budget, Victims
 
 KEYS_PER_STEP: Final = 500
-"""A step evicts at most so many keys, plus two for each operation that led to it, so that it keeps up with writes."""
+"""A step evicts at most this many keys, plus two for each operation that led to it, so that it keeps up with writes."""
 TAKEOVER_S: Final = 1.0
 """How long a member waits, for each connected member with a lower name, for the excess to fall."""
 SYNC_S: Final = 5.0
-"""How long it waits for members to send what they have, which may include deletes."""
+"""How long a member waits for its peers to send their pending operations, which may include deletes."""
 ORDER_MS: Final = 600_000
-"""The common order begins at another hash slot after so long, so that it does not always hit the same keys."""
+"""The shared eviction order starts at a new hash slot at this interval, so that it does not always hit the
+same keys.
+"""
 
 
 class Evictor:
     """Keeps the eventual databases of the node ``name`` within their share of ``maxmemory``.
 
-    It evicts only while ``budget.eventual_evicts`` is set. ``current`` says whether the node has applied all changes of
-    the memory settings that it knows of: until then it frees only growth, since its limit may be outdated.
+    It evicts only while ``budget.eventual_evicts`` is set. ``current`` returns whether the node has applied all known
+    changes to the memory settings. Until then only growth is freed, since the limit may be outdated.
     """
 
     def __init__(
@@ -58,12 +60,12 @@ class Evictor:
         self._monotonic = monotonic
         self._current = current
         self._level: int | None = None
-        """What the eventual databases took at the last look; None while that is not known."""
+        """The memory used by the eventual databases at the last measurement, or None if unknown."""
         self._head = exchange.feed.head
         self._own = self._received = self._rest = 0
-        """Bytes that this node has yet to free, of the three kinds above."""
+        """The bytes that this node has yet to free, in the three categories of the module docstring."""
         self._barrier: int | None = None
-        """The position in the feed when the present excess was first seen."""
+        """The backlog position at which the present excess was first seen."""
         self._lowest = 0
         self._progress_s = self._syncing_s = 0.0
         exchange.on_received = self._after_receiving
@@ -80,7 +82,7 @@ class Evictor:
 
     # ------------------------------------------------------------ events
     def before_commands(self) -> None:
-        """Tell the runner how much the next commands may add."""
+        """Set how much memory the next commands may add."""
         budget, growth = self._budget, self._runner.growth
         room = None
         if budget.limit:
@@ -91,19 +93,19 @@ class Evictor:
         growth.set_ceiling(None if room is None else growth.grown + room, evict)
 
     def after_commands(self) -> None:
-        """Free what this node's clients have added, and continue with what earlier steps have left."""
+        """Free the memory that this node's clients have added, and continue the work that earlier steps have left."""
         if self.pending or self._exchange.feed.head != self._head:
             self._own = max(self._own + self._growth(), 0)
             self._evict()
 
     def _after_receiving(self) -> None:
-        """Free what other members' changes have added beyond the slack."""
+        """Free the memory that remote changes have added beyond the slack."""
         self._received = max(self._received + self._growth(), 0)
         self._evict()
 
     def step(self) -> None:
-        """Ten times a second: take on the excess that no write accounts for, if it is this node's turn."""
-        self._growth()  # large values are weighed late, on all nodes alike: that is no write of this one
+        """Free the excess that no write accounts for, if it is this node's turn. Called ten times a second."""
+        self._growth()  # large values are measured late on every node; that is not a local write
         now, excess = self._monotonic(), self._budget.eventual_excess
         if not (excess and self._current()):
             self._barrier, self._rest = None, 0
@@ -115,7 +117,7 @@ class Evictor:
         peers = {name: peer for name, peer in self._exchange.peers.items() if peer.up}
         synced = all(peer.passed >= self._barrier for peer in peers.values())
         syncing = not synced and now - self._progress_s < SYNC_S
-        if syncing:  # the turns begin afterwards, or all would be due together
+        if syncing:  # the takeover delays start afterwards, or all members would evict together
             self._syncing_s = now
         wait_s = TAKEOVER_S * sum(name < self._name for name in peers)
         if self._rest or (not syncing and now - max(self._progress_s, self._syncing_s) >= wait_s):
@@ -127,7 +129,7 @@ class Evictor:
         self._budget.look(int(1000 * self._monotonic()))
 
     def _growth(self) -> int:
-        """Bytes added since the last call."""
+        """Return the number of bytes added since the last call."""
         budget, before = self._budget, self._level
         self._level = None
         if budget.limit and budget.evicts:
@@ -136,7 +138,7 @@ class Evictor:
         return 0 if before is None or self._level is None else self._level - before
 
     def _evict(self) -> None:
-        """One bounded step."""
+        """Run one bounded eviction step."""
         most = KEYS_PER_STEP + 2 * (self._exchange.feed.head - self._head)
         if self.pending:
             budget, excess = self._budget, self._budget.eventual_excess
@@ -183,5 +185,5 @@ class Evictor:
 
 
 def _left(owed: int, freed: int) -> int:
-    """What remains for later steps. Nothing does when no key could be evicted."""
+    """Return the bytes left for later steps, or 0 if no key could be evicted."""
     return max(owed - freed, 0) if freed else 0

@@ -1,8 +1,9 @@
 """Stops a node from acknowledging writes to eventual databases that no member would ever receive.
 
-Members do not talk to a removed node. So a node fences itself when the leader announces its removal, or when it learns
-that it was removed. The fence is a file, which survives restarts, and it is lifted only when a quorum confirms that the
-node is still a member. A timeout would not do: the node may be cut off before the removal reaches it.
+Members do not communicate with a removed node. So a node fences itself when the leader announces its removal, or when
+it learns that it was removed. The fence is a file, which survives restarts, and it is lifted only when a quorum
+confirms that the node is still a member. A timeout would not be safe: the node may be partitioned before the removal
+reaches it.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ NO_MEMBER: Final = "this node is not a member of the cluster: nothing was done; 
 
 
 class WriteFence:
-    """Decides whether this node may take writes to eventual databases."""
+    """Decides whether this node may accept writes to eventual databases."""
 
     def __init__(self, directory: str, raft: RaftNode, monotonic: Callable[[], float], log: Logger) -> None:
         self._path = Path(directory, FILE)
@@ -37,12 +38,12 @@ class WriteFence:
         self._log = log
         self._fenced = self._path.exists()
         self._removal_until = monotonic() + PARTS_S if self._fenced else 0.0
-        """Until then an announced removal may still be committed."""
+        """The time until which an announced removal may still be committed."""
         self._confirm_at = 0.0
         self._contact_until: float | None = None
 
     def start(self) -> None:
-        """The node begins to connect to the members."""
+        """Start the period in which the node waits for its first contact with a member."""
         self._contact_until = self._monotonic() + CONTACT_S
 
     @property
@@ -62,7 +63,7 @@ class WriteFence:
         return self._monotonic() < self._removal_until
 
     def refusal(self) -> RaftKVError | None:
-        """The reply to writes; None if they may run."""
+        """Return the error that writes are refused with, or None if they may run."""
         replica = self._raft.replica
         if self._fenced or replica.membership.removed:
             return NoLeaderError(FENCED)
@@ -71,12 +72,12 @@ class WriteFence:
         return NodeStoppedError(replica.core.halted) if replica.core.halted else None
 
     def announce_removal(self) -> None:
-        """The leader is about to remove this node."""
+        """Fence the node because the leader is about to remove it."""
         self._removal_until = self._monotonic() + PARTS_S
         self._fence()
 
     def step(self, now: float) -> None:
-        """Record a removal, or ask whether an announced one has not happened."""
+        """Fence the node if it was removed, or check with a read barrier whether an announced removal was abandoned."""
         if self._raft.replica.membership.removed:
             self._fence()
         elif self._fenced and now >= max(self._removal_until, self._confirm_at):
@@ -87,16 +88,16 @@ class WriteFence:
         if self._fenced:
             return
         self._fenced = True
-        self._log.info("this node is to leave: it takes no more writes to eventual databases")
+        self._log.info("this node is being removed and no longer accepts writes to eventual databases")
         try:
             write_file(str(self._path.parent), FILE, b"", OsFiles())
         except OSError as error:
             self._log.error("the write fence will not survive a restart", file=str(self._path), reason=str(error))
 
     def _confirmed(self, removal_until: float, _index: int, error: RaftKVError | None) -> None:
-        """Everything that was committed when the barrier began has been applied here."""
+        """Lift the fence if the node is still a member after the read barrier has completed."""
         announced_again = removal_until != self._removal_until
         if self._fenced and error is None and not announced_again and self._raft.status().is_member:
             self._fenced = False
-            self._log.info("this node is still a member: it takes writes to eventual databases again")
-            self._path.unlink(missing_ok=True)  # not synced: if it comes back, the node only asks again
+            self._log.info("this node is still a member: it accepts writes to eventual databases again")
+            self._path.unlink(missing_ok=True)  # not synced: if the file reappears, the node only checks again

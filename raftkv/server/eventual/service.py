@@ -1,7 +1,7 @@
-"""Serves eventual databases: commands run here and now, and everybody is told afterwards.
+"""Serves eventual databases: commands run locally at once and replicate asynchronously.
 
-A connection that has selected one gives its tickets to this, in place of the ways that lead through the cluster's log. A
-write is answered when it is in this node's own log (``eventual_fsync``), a read at once.
+A connection that has selected an eventual database sends its requests here instead of through the Raft log. A write is
+acknowledged once it is in this node's own log (see ``eventual_fsync``). A read is answered at once.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ ASK_AGAIN_S: Final = 2.0
 UNWRITTEN: Final = "the log of eventual databases cannot be written; other members may have the command's changes"
 HEIRS_POLL_S: Final = 0.005
 ANONYMOUS: Final = b"\0" * 16
-"""The only session here: what is repeated may be done twice."""
+"""The placeholder ID of every session. Eventual databases do not deduplicate, so a retry may be applied twice."""
 STAGES: Final[dict[Stage, str]] = {
     "present": "a member has caught up with eventual databases",
     "awaited": "a member is absent; expired keys and tombstones are kept for it",
-    "excused": "a member is still absent; only expired keys and tombstones that it may know are kept for it",
+    "excused": "a member is still absent; only expired keys and tombstones that it may have seen are kept for it",
     "abandoned": "nothing more is kept for an absent member; its writes to deleted counters and expired keys may be lost",
 }
 
@@ -67,7 +67,7 @@ _Result = TypeVar("_Result")
 
 
 class _Early(NamedTuple):
-    """Commands in a database that is about to become eventual."""
+    """A request that waits for its database to become eventual."""
 
     until: float
     database: int
@@ -76,13 +76,13 @@ class _Early(NamedTuple):
 
 
 def _together(one: tuple[Ticket, bool]) -> tuple[int, bool, Ticket | None]:
-    """Neighbours of which this is the same may run together: a transaction is alone."""
+    """Return the key by which adjacent requests are batched. A transaction always gets a batch of its own."""
     ticket, writes = one
     return ticket.database, writes, None if ticket.group is None else ticket
 
 
 class EventualDatabases:
-    """Of one node."""
+    """Serves one node's eventual databases, and connects them to the local log, replication and eviction."""
 
     consistency = LOCAL
 
@@ -90,7 +90,7 @@ class EventualDatabases:
         self, settings: Settings, saved: Saved, raft: RaftNode, machine: StateMachine, clock: Clock, account: Accounting,
         submit: Callable[[Ticket], None], log: Logger, budget: Budget, replayed: Callable[[], bool],
     ) -> None:  # fmt: skip
-        """``submit`` brings a write to the cluster's leader. ``replayed``: the log of before the start is applied."""
+        """``submit`` sends a write to the Raft leader. ``replayed`` returns whether startup log replay has finished."""
         self._settings = settings
         self._saved = saved
         self._raft = raft
@@ -100,14 +100,14 @@ class EventualDatabases:
         self._submit = submit
         self._log = log
         self._loop = asyncio.get_running_loop()
-        self._rng = Random()  # noqa: S311 -- SPOP and the like: each node draws for itself, and tells what it drew
+        self._rng = Random()  # noqa: S311 -- for SPOP and the like: each node draws its own and replicates the result
         self._records: list[bytes] = []
         self._arrived: list[tuple[Ticket, bool]] = []
-        """Tickets, and whether they may write."""
+        """Queued requests, each with whether it may write."""
         self._singles: list[Singles] = []
         self._lanes: dict[tuple[int, int], Lane] = {}
         self._waiting: deque[tuple[int, Callable[[RaftKVError | None], None]]] = deque()
-        """Answers, and the entry of the log that has to be written first."""
+        """Reply callbacks, each with the log index that must be durable before it runs."""
         self._scheduled = False
         self._telling: asyncio.Handle | None = None
         self._asked_s = 0.0
@@ -115,11 +115,13 @@ class EventualDatabases:
         self._fence = WriteFence(saved.directory, raft, clock.monotonic, log)
         self._forgetting: asyncio.Handle | None = None
         self._wanted = set(settings.eventual)
-        """Databases that shall become eventual. Until the cluster has agreed, commands there wait: they must not leave keys
-        in a linearizable database of this number."""
+        """Databases that are configured as eventual but not yet committed as such through Raft.
+
+        Commands on them wait, because they must not leave keys in the linearizable database of the same number.
+        """
         self._early: list[_Early] = []
         self.publish: Publish | None = None
-        """Tells all subscribers what scripts publish: only this node runs them."""
+        """Delivers a script's PUBLISH to subscribers on all nodes, because only this node runs the script."""
         self.store = saved.store
         self.exchange = Exchange(self.store, self._send, self._records_came, _limits(settings))
         self.exchange.retention.on_stage = self._log_stage
@@ -136,13 +138,13 @@ class EventualDatabases:
         )
         self.open()
 
-    # ------------------------------------------------------------ which
+    # ------------------------------------------------------------ database modes
     def __contains__(self, number: int) -> bool:
-        """Whether a database is eventual, or is about to be."""
+        """Return whether a database is eventual, or is about to become eventual."""
         return number in self.store.views or number in self._wanted
 
     def open(self) -> None:
-        """Those that the cluster has agreed on."""
+        """Open the databases that the cluster has committed as eventual, and retry the requests that waited."""
         for number in self._machine.eventual:
             if number not in self.store.views:
                 self.store.open(number)
@@ -152,17 +154,20 @@ class EventualDatabases:
             self._meet(self._clock.monotonic())
         early, self._early = self._early, []
         for one in early:
-            one.again()  # it waits again if it was another one's turn
+            one.again()  # it waits again if its database is still pending
 
     def _meet(self, now: float) -> None:
-        """Talk to those who are members now."""
+        """Update the replicator's peers from the current membership."""
         self.exchange.set_members(self._raft.status().peers, now)
         for name, peer in self.exchange.peers.items():
             if self._raft.links.both_ways(name) and not peer.up:
                 self.exchange.link(name, True, now)
 
     def _waits(self, database: int, again: Callable[[], None], fail: Callable[[RaftKVError], None]) -> bool:
-        """Whether the cluster has not agreed yet; then ``again`` is called when it has, or ``fail`` when it does not."""
+        """Defer a request if its database is not eventual yet, and return whether it was deferred.
+
+        ``again`` is called once the cluster has committed the mode, or ``fail`` if it does not.
+        """
         if database in self.store.views:
             return False
         until = self._clock.monotonic() + self._raft.replica.core.timing.request_s
@@ -170,7 +175,7 @@ class EventualDatabases:
         return True
 
     def _give_up(self, now: float) -> None:
-        """Who has waited for too long, or for nothing, is told so."""
+        """Fail the deferred requests that have timed out or whose database will not become eventual."""
         late = [one for one in self._early if one.until <= now or one.database not in self]
         self._early = [one for one in self._early if one not in late]
         for one in late:
@@ -180,7 +185,7 @@ class EventualDatabases:
             one.fail(BusyError(f"database {one.database} {why}; nothing was done"))
 
     def _ask(self, now: float) -> None:
-        """Have the databases of the settings become eventual, once there is a leader."""
+        """Propose that the configured databases become eventual, once there is a leader."""
         if self._wanted and now - self._asked_s > ASK_AGAIN_S and self._raft.leader_id:
             self._asked_s = now
             for number in sorted(self._wanted):
@@ -188,13 +193,13 @@ class EventualDatabases:
 
     def _answered(self, number: int, result: object, error: RaftKVError | None) -> None:
         refused = result if isinstance(result, RaftKVError) else error
-        if refused is not None and refused.code == CommandError.code:  # all others pass
+        if refused is not None and refused.code == CommandError.code:  # any other error is transient
             self._wanted.discard(number)
-            self._log.error("a database does not become eventual", number=number, reason=refused.message)
+            self._log.error("a database cannot become eventual", number=number, reason=refused.message)
 
-    # ------------------------------------------------------------ life
+    # ------------------------------------------------------------ lifecycle
     def start(self) -> None:
-        """Serve, and talk to the others."""
+        """Start the log's committer thread and the write fence."""
 
         def failed(error: Exception) -> None:
             self._loop.call_soon_threadsafe(self._on_failed, error)
@@ -206,7 +211,7 @@ class EventualDatabases:
         self._fence.start()
 
     def close(self) -> None:
-        """Everything is on disk."""
+        """Run the queued requests, then flush and close the log."""
         for handle in (self._telling, self._forgetting):
             if handle is not None:
                 handle.cancel()
@@ -215,14 +220,14 @@ class EventualDatabases:
         self._on_durable()
 
     def step(self, now: float) -> None:
-        """Now and then."""
+        """Do the periodic work: eviction, garbage collection, replication and snapshots."""
         self._ask(now)
         self._fence.step(now)
         if self._singles or self._arrived:
             self._soon()
         if self._early:
             self._give_up(now)
-        if self.store.views:  # before, the others may be of a version that knows nothing of this
+        if self.store.views:  # until then, peers may run a release without eventual databases
             self._meet(now)
             self._allow_eviction()
             self._evictor.step()
@@ -240,9 +245,10 @@ class EventualDatabases:
         write(STAGES[stage], member=member, stage=stage, held_bytes=self.exchange.retention.held_bytes)
 
     def _allow_eviction(self) -> None:
-        """Earlier releases never evict here, and a node that takes no writes must not delete either.
+        """Enable eviction only if the cluster is upgraded and this node accepts writes.
 
-        Nor does one that is replaying the cluster's log, whose memory settings may be outdated.
+        Earlier releases never evict from eventual databases. Eviction is also off while the node replays the Raft log,
+        because its memory settings may be outdated.
         """
         upgraded = self._machine.cluster_version >= V4 or self.store.format >= KEY_TTLS
         allowed = self._budget.evicts and upgraded and (self._replayed() or not self._raft.leader_id)
@@ -256,7 +262,7 @@ class EventualDatabases:
 
     # ------------------------------------------------------------ leaving
     def part(self, done: Callable[[], None]) -> None:
-        """This node is to be removed: take no more writes, and call ``done`` when another member has all that it has."""
+        """Prepare for this node's removal: refuse further writes, and call ``done`` once a peer has all its data."""
         now = self._clock.monotonic()
         self._fence.announce_removal()
         self._take_turn()
@@ -264,7 +270,7 @@ class EventualDatabases:
         self._await_heirs(self.exchange.feed.head, done)
 
     def why_not_ready(self) -> str:
-        """Why clients of eventual databases should go elsewhere; empty if this node serves them. It needs no leader."""
+        """Return why this node cannot serve eventual databases, or an empty string if it can. No leader is needed."""
         if (refusal := self._fence.refusal()) is not None:
             return refusal.message
         if not self.store.views:
@@ -284,25 +290,25 @@ class EventualDatabases:
 
     # ------------------------------------------------------------ clients
     def submit(self, ticket: Ticket) -> None:
-        """Writes, or a pipeline with writes among it."""
-        opens = ticket.group is not None and ticket.group.kind == OPEN  # a session, which is of no database
+        """Queue a request that contains writes."""
+        opens = ticket.group is not None and ticket.group.kind == OPEN  # opening a session involves no database
         if opens or not self._waits(ticket.database, lambda: self.submit(ticket), ticket.fail):
             self._arrived.append((ticket, True))
             self._soon()
 
     def add(self, ticket: Ticket) -> None:
-        """Commands that only read."""
+        """Queue a read-only request."""
         if not self._waits(ticket.database, lambda: self.add(ticket), ticket.fail):
             self._arrived.append((ticket, False))
             self._soon()
 
     def add_singles(self, singles: Singles) -> None:
-        """Single commands, here and now."""
+        """Run a batch of unpipelined commands immediately."""
         self._singles.append(singles)
         self._take_turn()
 
     def lane(self, database: int, proto: int) -> Lane | None:
-        """Of clients whose single commands may come together; none until the cluster has agreed on the database."""
+        """Return the key under which unpipelined commands are batched, or None until the database is eventual."""
         if database not in self.store.views:
             return None
         return self._lanes.setdefault((database, proto), (database, proto, True))
@@ -313,8 +319,8 @@ class EventualDatabases:
             self._loop.call_soon(self._take_turn)
 
     def _take_turn(self) -> None:
-        """All that came in one turn of the loop: what was written is one entry of the log, and is told together."""
-        self._scheduled = True  # what is written now needs no other turn
+        """Run the requests of one event loop iteration. Their writes form one log entry and are replicated together."""
+        self._scheduled = True  # the writes of this call need no further callback
         held = self._fence.undecided  # step() tries again
         try:
             self._allow_eviction()
@@ -326,7 +332,7 @@ class EventualDatabases:
                 self._tell()
         finally:
             self._scheduled = False
-            waiting = not held and (self._singles or self._arrived)  # from those who were just answered
+            waiting = not held and (self._singles or self._arrived)  # from clients that just got their replies
             if self._records or waiting or self._evictor.pending:
                 self._soon()
 
@@ -441,7 +447,7 @@ class EventualDatabases:
             tickets[0].answer(results)
 
     def _run_group(self, ticket: Ticket, started: float) -> None:
-        """A transaction, which is one step here and may be seen in part elsewhere; a request of a session."""
+        """Run a transaction or a session request. A transaction is atomic here, but peers may see it partly applied."""
         assert ticket.group is not None
         try:
             reply = self._reply_to(ticket.group)
@@ -469,7 +475,7 @@ class EventualDatabases:
         self._soon()
 
     def _answer_when_written(self, answer: Callable[[RaftKVError | None], None]) -> None:
-        """At once, if nothing has changed and nobody is waiting."""
+        """Call ``send_reply`` once all changes so far are durable, or immediately if none is pending."""
         if self._records or self._waiting:
             self._waiting.append((self._saved.log.last_index + bool(self._records), answer))
         else:
@@ -490,14 +496,14 @@ class EventualDatabases:
         self._raft.halt(f"the log of eventual databases failed: {error}", error)
 
     def _on_durable(self) -> None:
-        """On the loop, after a round of the log."""
+        """Send the replies whose log entries have become durable. Runs on the event loop."""
         log, waiting = self._saved.log, self._waiting
         while waiting and (waiting[0][0] <= log.durable_index or log.failed is not None):
             waiting.popleft()[1](None if log.failed is None else UnknownOutcomeError(UNWRITTEN))
 
     # ------------------------------------------------------------ other members
     def _tell(self) -> None:
-        """Tell the others what they lack, and go on with that as soon as they can take more."""
+        """Send peers what they are missing, and schedule the next step if more remains."""
         now = self._clock.monotonic()
         self._raise_format()
         self.exchange.step(now)
@@ -513,18 +519,18 @@ class EventualDatabases:
         return self._raft.send_application(peer, EVENTUAL_MARK + data)
 
     def on_link(self, peer: str, up: bool) -> None:
-        """A link came up or broke."""
+        """Handle the link to a peer coming up or going down."""
         now = self._clock.monotonic()
         if not up or self._raft.links.both_ways(peer):
             self.exchange.link(peer, up, now)
 
     def on_message(self, peer: str, data: bytes) -> None:
-        """From the same layer there."""
+        """Handle a replication message from a peer."""
         try:
             self.exchange.receive(peer, data[len(EVENTUAL_MARK) :], self._clock.monotonic())
         except ProtocolError as error:
-            self._log.error("a message about eventual databases is not understood", peer=peer, reason=error.message)
-        except Exception as error:  # noqa: BLE001 -- the exchange has logged what it applied, and asks for the rest again
+            self._log.error("cannot decode a replication message for eventual databases", peer=peer, reason=error.message)
+        except Exception as error:  # noqa: BLE001 -- the replicator has logged what it applied, and requests the rest again
             internal_errors.report("eventual", error, peer=peer)
         if self._telling is None:
             self._telling = self._loop.call_soon(self._tell_more)
