@@ -1,25 +1,27 @@
-"""The hot path: a few functions, in C where the extension could be built, else in Python.
+"""The fast path: a few hot functions, in C if the extension could be built, otherwise in Python.
 
-* :func:`parse` cuts commands out of bytes;
-* :func:`scan` says what a pipeline is without making an object of any word in it;
-* :func:`run` does the commands that people send most, from their bytes to the bytes of their replies, on the dicts of
-  a database; :func:`run_each` does the same for many senders of one command each;
-* :func:`note_strings` notes for an eventual database what was written to plain strings, and :func:`hear_strings` does
-  what other members have noted;
-* a :class:`Ledger` knows size and use of each key while memory is limited, :func:`weigh` what strings take, and
-  :func:`delete_keys` evicts;
-* an :class:`ExpiryIndex` keeps the keys of a database in order of their deadlines;
-* :func:`stream_node` writes a part of a stream as Redis has it in its files;
-* :func:`take` reads the sockets of many clients, whose :class:`Seat` it keeps up to date, and :func:`answer` writes to
-  them;
-* :func:`patch` changes bytes in the middle of a string, :func:`murmur` and :func:`locate` find the place of an element in a
-  HyperLogLog.
+* :func:`parse` splits bytes into commands;
+* :func:`scan` classifies a pipeline without creating an object for any argument;
+* :func:`run` executes the most common commands from RESP bytes to encoded replies, directly on the dicts of a database,
+  and :func:`run_each` does the same for many clients that sent one command each;
+* :func:`capture_strings` turns writes to plain strings in an eventual database into CRDT operations, and
+  :func:`apply_strings` applies such operations from other members;
+* :class:`MemoryAccounting` tracks the size and the LRU/LFU data of each key while memory is limited, :func:`weigh`
+  measures strings, and :func:`delete_keys` evicts;
+* :class:`ExpiryIndex` keeps the keys of a database in order of their deadlines;
+* :func:`stream_node` encodes a block of a stream as a listpack for RDB files;
+* :func:`read_sockets` and :func:`write_replies` do socket I/O for many clients at once, and keep each client's
+  :class:`ClientSocket` up to date;
+* :func:`patch` changes bytes in the middle of a string, and :func:`murmur` and :func:`locate` find the register of an
+  element in a HyperLogLog.
 
-Whatever is unusual they leave, untouched, to the caller, who has the general way: :mod:`raftkv.protocol.parser` for
-bytes, the functions in :mod:`raftkv.commands` for commands. So what a command means stands in one place, and a node
-answers the same with either form; only the speed differs. ``INFO server`` shows which one runs.
+These functions leave anything uncommon untouched, and the caller falls back to the general path:
+:mod:`raftkv.protocol.parser` for parsing and the handlers in :mod:`raftkv.commands` for execution. So each command is
+defined in one place, and both implementations give the same replies; only the speed differs. ``INFO server`` shows
+which implementation is in use.
 
-The environment variable ``RAFTKV_FAST_PATH=python`` chooses the Python form where both are there.
+Set the environment variable ``RAFTKV_FAST_PATH=python`` to use the Python implementation even if the extension is
+built.
 """
 
 from __future__ import annotations

@@ -1,33 +1,33 @@
-/* The hot path in C: __init__.py says what each function is for, plain.py is the same in Python.
+/* The fast path in C. __init__.py describes each function, and plain.py has the Python equivalents.
  *
- * A mistake here ends a process instead of halting it with a reason, and may do so on all replicas at the same entry.
- * So: no state between two calls, no recursion, every byte is read behind a check, nothing is allocated by a number
- * that a client chose, and whatever is unusual is left to Python, untouched. */
+ * A bug here crashes the process instead of halting it with a reason, and may do so on all replicas at the same entry.
+ * Therefore: no state between calls, no recursion, a bounds check before every read, no allocation sized by a number
+ * that a client chose, and anything uncommon is left untouched for Python. */
 #include "commands.h"
 #include "eventual.h"
 #include "listpacks.h"
 #include "sockets.h"
 #include "values.h"
 
-enum { WINDOW = 16 }; /* commands whose memory is asked for ahead, together */
+enum { WINDOW = 16 }; /* the number of commands whose memory is prefetched together */
 
 /* ---------------------------------------------------------------- parse */
-static PyObject *read_list(const char **at, const char *end, Py_ssize_t words_max, Py_ssize_t word_bytes_max)
+static PyObject *read_list(const char **at, const char *end, Py_ssize_t argc_max, Py_ssize_t arg_bytes_max)
 {
     const char *p = *at;
-    Py_ssize_t count = read_number(&p, end, '*', words_max);
+    Py_ssize_t count = read_number(&p, end, '*', argc_max);
     PyObject *command;
-    /* The shortest word takes six bytes: no list is made longer than what is here could fill. */
+    /* The shortest argument takes six bytes, so never allocate a list longer than the input could fill. */
     if (count < 1 || count > (end - p) / 6)
         return NULL;
     command = PyList_New(count);
     for (Py_ssize_t i = 0; command && i < count; i++) {
-        Word word;
-        PyObject *made = read_word(&p, end, word_bytes_max, &word) ? bytes_of(&word) : NULL;
-        if (!made)
+        Arg word;
+        PyObject *created = read_arg(&p, end, arg_bytes_max, &word) ? bytes_of(&word) : NULL;
+        if (!created)
             Py_CLEAR(command);
         else
-            PyList_SET_ITEM(command, i, made);
+            PyList_SET_ITEM(command, i, created);
     }
     if (command)
         *at = p;
@@ -37,17 +37,17 @@ static PyObject *read_list(const char **at, const char *end, Py_ssize_t words_ma
 static PyObject *parse(PyObject *Py_UNUSED(module), PyObject *args)
 {
     Py_buffer data;
-    Py_ssize_t at, most, words_max, word_bytes_max;
+    Py_ssize_t at, most, argc_max, arg_bytes_max;
     const char *p, *end;
     PyObject *commands;
-    if (!PyArg_ParseTuple(args, "y*nnnn", &data, &at, &most, &words_max, &word_bytes_max))
+    if (!PyArg_ParseTuple(args, "y*nnnn", &data, &at, &most, &argc_max, &arg_bytes_max))
         return NULL;
     at = Py_MAX(0, Py_MIN(at, data.len));
     p = (const char *)data.buf + at;
     end = (const char *)data.buf + data.len;
     commands = PyList_New(0);
     while (commands && p < end && PyList_GET_SIZE(commands) < most) {
-        PyObject *command = read_list(&p, end, words_max, word_bytes_max);
+        PyObject *command = read_list(&p, end, argc_max, arg_bytes_max);
         if (!command || PyList_Append(commands, command))
             most = 0;
         Py_XDECREF(command);
@@ -60,9 +60,9 @@ static PyObject *parse(PyObject *Py_UNUSED(module), PyObject *args)
 }
 
 /* ---------------------------------------------------------------- scan */
-enum { HERE, READ, WRITE };
+enum { LOCAL, READ, WRITE };
 
-/* Whether the data at *at begins with PING, as an array or as a line. */
+/* Consume a PING at *at, in array or inline form. Return whether there was one. */
 static inline int read_ping(const char **at, const char *end)
 {
     static const char ARRAY[] = "*1\r\n$4\r\nPING\r\n", *LINE = ARRAY + 8;
@@ -77,8 +77,8 @@ static inline int read_ping(const char **at, const char *end)
 static PyObject *scan(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
 {
     Py_buffer data;
-    Py_ssize_t word_bytes_max;
-    int counts[COUNT] = {0}, count = 0, kind = HERE, allowed;
+    Py_ssize_t arg_bytes_max;
+    int counts[COUNT] = {0}, count = 0, kind = LOCAL, allowed;
     const char *p, *end;
     const Command *command = NULL;
     PyObject *found, *permit = nargs == 3 ? args[2] : NULL;
@@ -86,7 +86,7 @@ static PyObject *scan(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssi
         PyErr_SetString(PyExc_TypeError, "scan(data, word_bytes_max, permit=None)");
         return NULL;
     }
-    word_bytes_max = PyLong_AsSsize_t(args[1]);
+    arg_bytes_max = PyLong_AsSsize_t(args[1]);
     if (PyErr_Occurred() || PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE))
         return NULL;
     p = data.buf;
@@ -95,12 +95,12 @@ static PyObject *scan(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssi
         count++;
     allowed = !count || permits(permit, name_ping, NULL, 0);
     while (allowed && p < end) {
-        Word words[WORDS_MAX];
+        Arg argv[ARGS_MAX];
         int given;
-        command = count && kind == HERE ? NULL : read_command(&p, end, word_bytes_max, words, &given);
+        command = count && kind == LOCAL ? NULL : read_command(&p, end, arg_bytes_max, argv, &given);
         if (!command)
             break;
-        allowed = permits(permit, names[command - COMMANDS], words, given);
+        allowed = permits(permit, names[command - COMMANDS], argv, given);
         counts[command - COMMANDS]++;
         kind = command->writes ? WRITE : Py_MAX(kind, READ);
         count++;
@@ -108,7 +108,7 @@ static PyObject *scan(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssi
     PyBuffer_Release(&data);
     if (!allowed || !count || p < end)
         Py_RETURN_NONE;
-    if (kind == HERE)
+    if (kind == LOCAL)
         return Py_BuildValue("(ii{y:i}y)", count, kind, "PING", count, "PING");
     found = tally(counts);
     return found ? Py_BuildValue("(iiNO)", count, kind, found, names[command - COMMANDS]) : NULL;
@@ -117,26 +117,26 @@ static PyObject *scan(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssi
 /* ---------------------------------------------------------------- run */
 typedef struct {
     const Command *command;
-    Call call; /* its key is made when it runs */
-    Word words[WORDS_MAX];
+    Call call; /* its key object is created when it runs */
+    Arg argv[ARGS_MAX];
     const char *end;
-} Ready;
+} Prepared;
 
-/* Read the command at *at and ask for the memory that it will touch first; false for what is unusual. */
-static inline int get_ready(const Run *run, const char **at, const char *end, Ready *one)
+/* Parse the command at *at and prefetch its slot's dict. Return false if it needs the general path. */
+static inline int prepare_command(const Run *run, const char **at, const char *end, Prepared *one)
 {
-    one->command = read_command(at, end, PY_SSIZE_T_MAX / 16, one->words, &one->call.count);
-    if (!one->command || (one->command->writes && !run->changed) || (one->command->telling && run->eventual))
+    one->command = read_command(at, end, PY_SSIZE_T_MAX / 16, one->argv, &one->call.count);
+    if (!one->command || (one->command->writes && !run->changed) || (one->command->general_if_eventual && run->eventual))
         return 0;
-    one->call.words = one->words;
-    one->call.slot = slot_of(&one->words[1]);
+    one->call.argv = one->argv;
+    one->call.slot = slot_of(&one->argv[1]);
     one->end = *at;
     __builtin_prefetch(slot_dict(run, one->call.slot));
     return 1;
 }
 
-/* Then ask for what the dicts point to, for all commands of a window at once: random keys are not in the cache. */
-static inline void fetch_keys(const Run *run, const Ready *ready, int count)
+/* Prefetch the key tables of the dicts for a whole window of commands: random keys are not in the CPU cache. */
+static inline void prefetch_keys(const Run *run, const Prepared *ready, int count)
 {
     for (int i = 0; i < count; i++) {
         const char *keys = (const char *)((PyDictObject *)slot_dict(run, ready[i].call.slot))->ma_keys;
@@ -145,36 +145,36 @@ static inline void fetch_keys(const Run *run, const Ready *ready, int count)
     }
 }
 
-/* Whether a write is to a key that somebody waits for. What names several keys is looked at word by word. */
-static int is_awaited(const Run *run, const Ready *one)
+/* Return whether a write touches a key that a client is blocked on. Multi-key commands check every argument. */
+static int has_blocked_clients(const Run *run, const Prepared *one)
 {
     int last = one->command->run == del || one->command->run == mset ? one->call.count - 1 : 1;
     int found = PyDict_Contains(run->awaited, one->call.key);
     for (int i = 2; !found && i <= last; i++) {
-        PyObject *key = bytes_of(&one->words[i]);
+        PyObject *key = bytes_of(&one->argv[i]);
         found = key ? PyDict_Contains(run->awaited, key) : -1;
         Py_XDECREF(key);
     }
     return found;
 }
 
-static Outcome run_one(Run *run, Ready *one)
+static Outcome run_one(Run *run, Prepared *one)
 {
     Py_ssize_t size = run->replies.size, misses = run->misses;
-    Outcome outcome = UNUSUAL;
-    one->call.key = bytes_of(&one->words[1]);
+    Outcome outcome = FALLBACK;
+    one->call.key = bytes_of(&one->argv[1]);
     if (!one->call.key)
         return FAILED;
     if (run->ledger)
         ledger_prefetch(run->ledger, one->call.key);
     if (run->awaited && one->command->writes) {
-        int awaited = is_awaited(run, one);
+        int awaited = has_blocked_clients(run, one);
         if (awaited) {
             Py_DECREF(one->call.key);
-            return awaited < 0 ? FAILED : UNUSUAL;
+            return awaited < 0 ? FAILED : FALLBACK;
         }
     }
-    /* A command that has changed something must find room for its short reply. */
+    /* Reserve space first: a command that has changed something must be able to write its short reply. */
     if (replies_reserve(&run->replies, LINE_MAX_BYTES))
         outcome = one->command->run(run, &one->call);
     Py_DECREF(one->call.key);
@@ -185,19 +185,19 @@ static Outcome run_one(Run *run, Ready *one)
     return outcome;
 }
 
-/* Run commands from *at on until one is unusual, `most` are done, or the replies are long enough for one go. */
-static Outcome run_row(Run *run, const char **at, const char *end, Py_ssize_t most, Py_ssize_t *done)
+/* Run commands from *at until one needs the general path, `most` are done, or the replies reach their size limit. */
+static Outcome run_pipeline(Run *run, const char **at, const char *end, Py_ssize_t most, Py_ssize_t *done)
 {
-    Ready ready[WINDOW];
+    Prepared ready[WINDOW];
     Outcome outcome = DONE;
     while (outcome == DONE && *done < most && run->replies.size < run->replies.room) {
         const char *ahead = *at;
         int count = 0;
-        while (count < WINDOW && count < most - *done && ahead < end && get_ready(run, &ahead, end, &ready[count]))
+        while (count < WINDOW && count < most - *done && ahead < end && prepare_command(run, &ahead, end, &ready[count]))
             count++;
         if (!count)
             break;
-        fetch_keys(run, ready, count);
+        prefetch_keys(run, ready, count);
         for (int i = 0; i < count && run->replies.size < run->replies.room; i++) {
             outcome = run_one(run, &ready[i]);
             if (outcome != DONE)
@@ -209,10 +209,10 @@ static Outcome run_row(Run *run, const char **at, const char *end, Py_ssize_t mo
     return outcome;
 }
 
-/* Run rows of one command each, from row `from` on, until one is unusual. */
+/* Run rows of one command each until one needs the general path. */
 static Outcome run_rows(Run *run, PyObject *rows, PyObject *replies)
 {
-    Ready ready[WINDOW];
+    Prepared ready[WINDOW];
     Outcome outcome = DONE;
     Py_ssize_t next = 0;
     while (outcome == DONE && next < PyList_GET_SIZE(rows)) {
@@ -224,12 +224,12 @@ static Outcome run_rows(Run *run, PyObject *rows, PyObject *replies)
                 break;
             at = PyBytes_AS_STRING(row);
             end = at + PyBytes_GET_SIZE(row);
-            if (!get_ready(run, &at, end, &ready[count]) || at != end)
+            if (!prepare_command(run, &at, end, &ready[count]) || at != end)
                 break;
         }
         if (!count)
             break;
-        fetch_keys(run, ready, count);
+        prefetch_keys(run, ready, count);
         for (int i = 0; i < count && outcome == DONE; i++) {
             PyObject *reply;
             run->replies.size = 0;
@@ -248,13 +248,13 @@ static Outcome run_rows(Run *run, PyObject *rows, PyObject *replies)
 
 enum { DATABASE_ARGUMENTS = 13 };
 
-/* What these functions end with: proto, slots, deadlines, order, changed, told, now_ms, set_type, zset_type, room,
- * eventual, awaited, ledger. */
-static int begin(Run *run, PyObject *const *args)
+/* Initialize `run` from the trailing arguments: proto, slots, deadlines, order, changed, changed_keys, now_ms, set_type,
+ * zset_type, room, eventual, awaited, ledger. */
+static int run_init(Run *run, PyObject *const *args)
 {
     int beyond = 0;
     if (!PyList_CheckExact(args[1]) || !PyDict_CheckExact(args[2]) || !Py_IS_TYPE(args[3], &ExpiryIndexType)) {
-        PyErr_SetString(PyExc_TypeError, "these are no parts of a database");
+        PyErr_SetString(PyExc_TypeError, "the arguments are not the parts of a database");
         return 0;
     }
     run->slots = args[1];
@@ -263,7 +263,7 @@ static int begin(Run *run, PyObject *const *args)
     run->changed = NULL;
     if (PyByteArray_CheckExact(args[4]) && PyByteArray_GET_SIZE(args[4]) == SLOTS)
         run->changed = PyByteArray_AS_STRING(args[4]);
-    run->told = PyList_CheckExact(args[5]) ? args[5] : NULL;
+    run->changed_keys = PyList_CheckExact(args[5]) ? args[5] : NULL;
     run->now_ms = PyLong_AsLongLongAndOverflow(args[6], &beyond);
     if (beyond)
         run->now_ms = NOW_MS_MAX + 1;
@@ -273,11 +273,11 @@ static int begin(Run *run, PyObject *const *args)
     run->eventual = args[10] == Py_True;
     run->awaited = PyDict_CheckExact(args[11]) ? args[11] : NULL;
     run->ledger = ledger_or_null(args[12]);
-    replies_begin(&run->replies, (int)PyLong_AsLong(args[0]), PyLong_AsSsize_t(args[9]));
+    replies_init(&run->replies, (int)PyLong_AsLong(args[0]), PyLong_AsSsize_t(args[9]));
     return !PyErr_Occurred();
 }
 
-/* A database without keys has no dicts. At a time at which a deadline might not fit 64 bits, nothing is usual. */
+/* Return whether the fast path may run. An empty database has no dicts, and deadlines must fit into 64 bits. */
 static inline int usable(const Run *run)
 {
     return PyList_GET_SIZE(run->slots) == SLOTS && run->now_ms <= NOW_MS_MAX;
@@ -288,8 +288,8 @@ static PyObject *run(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssiz
     Py_buffer data;
     Py_ssize_t at, most, done = 0;
     const char *p;
-    Outcome outcome = UNUSUAL;
-    PyObject *answer = NULL;
+    Outcome outcome = FALLBACK;
+    PyObject *result = NULL;
     Run run;
     if (nargs != 3 + DATABASE_ARGUMENTS) {
         PyErr_SetString(PyExc_TypeError, "run(data, at, most, ...)");
@@ -297,30 +297,30 @@ static PyObject *run(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssiz
     }
     at = PyLong_AsSsize_t(args[1]);
     most = PyLong_AsSsize_t(args[2]);
-    if (!begin(&run, args + 3) || PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE))
+    if (!run_init(&run, args + 3) || PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE))
         return NULL;
     at = Py_MAX(0, Py_MIN(at, data.len));
     p = (const char *)data.buf + at;
     if (usable(&run))
-        outcome = run_row(&run, &p, (const char *)data.buf + data.len, most, &done);
+        outcome = run_pipeline(&run, &p, (const char *)data.buf + data.len, most, &done);
     at = p - (const char *)data.buf;
     PyBuffer_Release(&data);
     if (outcome != FAILED && !PyErr_Occurred())
-        answer = Py_BuildValue("(nnnny#)", at, done, run.size_change, run.misses, run.replies.bytes, run.replies.size);
+        result = Py_BuildValue("(nnnny#)", at, done, run.size_change, run.misses, run.replies.bytes, run.replies.size);
     replies_free(&run.replies);
-    return answer;
+    return result;
 }
 
 static PyObject *run_each(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
 {
     PyObject *replies;
-    Outcome outcome = UNUSUAL;
+    Outcome outcome = FALLBACK;
     Run run;
     if (nargs != 1 + DATABASE_ARGUMENTS || !PyList_CheckExact(args[0])) {
         PyErr_SetString(PyExc_TypeError, "run_each(rows, ...)");
         return NULL;
     }
-    if (!begin(&run, args + 1) || !(replies = PyList_New(0)))
+    if (!run_init(&run, args + 1) || !(replies = PyList_New(0)))
         return NULL;
     if (usable(&run))
         outcome = run_rows(&run, args[0], replies);
@@ -331,12 +331,12 @@ static PyObject *run_each(PyObject *Py_UNUSED(module), PyObject *const *args, Py
     return NULL;
 }
 
-static inline int slot_of_key(PyObject *key) { return slot_of(&(Word){PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)}); }
+static inline int slot_of_key(PyObject *key) { return slot_of(&(Arg){PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)}); }
 
-/* Ask for the memory of a window of keys, from `from` on; victims are never in the cache. */
-static void fetch_victims(const Run *run, PyObject *keys, Py_ssize_t from)
+/* Prefetch a window of keys from index `from`. Eviction victims are never in the CPU cache. */
+static void prefetch_victims(const Run *run, PyObject *keys, Py_ssize_t from)
 {
-    Ready ready[WINDOW];
+    Prepared ready[WINDOW];
     int count = 0;
     for (; count < WINDOW && from + count < PyList_GET_SIZE(keys); count++) {
         PyObject *key = PyList_GET_ITEM(keys, from + count);
@@ -347,7 +347,7 @@ static void fetch_victims(const Run *run, PyObject *keys, Py_ssize_t from)
         if (run->ledger)
             ledger_prefetch(run->ledger, key);
     }
-    fetch_keys(run, ready, count);
+    prefetch_keys(run, ready, count);
 }
 
 static PyObject *delete_keys(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
@@ -358,7 +358,7 @@ static PyObject *delete_keys(PyObject *Py_UNUSED(module), PyObject *const *args,
         PyErr_SetString(PyExc_TypeError, "delete_keys(keys, ...)");
         return NULL;
     }
-    if (!begin(&run, args + 1))
+    if (!run_init(&run, args + 1))
         return NULL;
     for (; usable(&run) && run.changed && done < PyList_GET_SIZE(args[0]); done++) {
         PyObject *key = PyList_GET_ITEM(args[0], done);
@@ -366,7 +366,7 @@ static PyObject *delete_keys(PyObject *Py_UNUSED(module), PyObject *const *args,
         if (!is_string(key) || (run.awaited && PyDict_Contains(run.awaited, key)))
             break;
         if (done % WINDOW == 0)
-            fetch_victims(&run, args[0], done);
+            prefetch_victims(&run, args[0], done);
         slot = slot_of_key(key);
         if (PyDict_Contains(slot_dict(&run, slot), key) && drop(&run, slot, key) != DONE)
             break;
@@ -383,11 +383,11 @@ static PyMethodDef FUNCTIONS[] = {
     {"run_each", (PyCFunction)(void (*)(void))run_each, METH_FASTCALL, NULL},
     {"delete_keys", (PyCFunction)(void (*)(void))delete_keys, METH_FASTCALL, NULL},
     {"weigh", weigh, METH_O, NULL},
-    {"note_strings", note_strings, METH_VARARGS, NULL},
-    {"hear_strings", hear_strings, METH_VARARGS, NULL},
+    {"note_strings", capture_strings, METH_VARARGS, NULL},
+    {"hear_strings", apply_strings, METH_VARARGS, NULL},
     {"stream_node", stream_node, METH_O, NULL},
-    {"take", take_arrivals, METH_VARARGS, NULL},
-    {"answer", answer, METH_VARARGS, NULL},
+    {"take", read_sockets, METH_VARARGS, NULL},
+    {"answer", write_replies, METH_VARARGS, NULL},
     {"patch", patch, METH_VARARGS, NULL},
     {"murmur", murmur, METH_VARARGS, NULL},
     {"locate", locate, METH_VARARGS, NULL},
@@ -404,8 +404,8 @@ static PyObject *attribute_of(const char *module, const char *name)
     return found;
 }
 
-/* What the commands need of Python, looked up once. */
-static int constants_begin(void)
+/* Look up the Python objects that the commands need, once. */
+static int constants_init(void)
 {
     const struct {
         PyObject **place;
@@ -429,10 +429,10 @@ static int constants_begin(void)
 PyMODINIT_FUNC PyInit__fast(void)
 {
     PyObject *module;
-    crc16_begin();
-    if (!constants_begin() || !commands_begin() || !(module = PyModule_Create(&MODULE)))
+    crc16_init();
+    if (!constants_init() || !commands_init() || !(module = PyModule_Create(&MODULE)))
         return NULL;
-    if (!PyModule_AddType(module, &SeatType) && !PyModule_AddType(module, &LedgerType) &&
+    if (!PyModule_AddType(module, &ClientSocketType) && !PyModule_AddType(module, &LedgerType) &&
         !PyModule_AddType(module, &ExpiryIndexType))
         return module;
     Py_DECREF(module);

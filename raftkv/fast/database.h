@@ -1,11 +1,11 @@
-/* One database as the Python side keeps it: 16384 dicts by hash slot, deadlines by key, a mark for each changed slot.
+/* Access to a Python database: 16384 dicts by hash slot, deadlines by key, and a dirty flag for each slot.
  *
- * A command answers one of three things. UNUSUAL means: nothing was changed, let Python do it. So every command looks
- * first and changes afterwards, and a reply that might not fit is written before the change.
+ * A command returns DONE, FAILED or FALLBACK. FALLBACK means that nothing was changed and Python must run the command.
+ * So every command checks first and changes afterwards, and writes a reply that might not fit before the change.
  *
- * All keys, fields and members are of the type bytes, so looking one up cannot fail. Should it all the same, run() sees
- * that an exception is set. What a dict of the database holds is used as a borrowed reference: nobody else changes the
- * database meanwhile. */
+ * All keys, fields and members are bytes objects, so a lookup cannot fail. If one does, run() sees the pending
+ * exception. Values in the database's dicts are used as borrowed references, because nothing else changes the
+ * database during a call. */
 #ifndef RAFTKV_DATABASE_H
 #define RAFTKV_DATABASE_H
 
@@ -14,41 +14,41 @@
 
 enum {
     SLOTS = 16384,
-    WORDS_MAX = 24, /* of a command, its name included */
+    ARGS_MAX = 24, /* per command, including its name */
     STRING_BYTES_MAX = 512 * 1024 * 1024,
 };
 
-#define NOW_MS_MAX (1LL << 62) /* far more may be added to it */
+#define NOW_MS_MAX (1LL << 62) /* leaves ample room for adding a TTL */
 
-typedef enum { FAILED = -1, UNUSUAL = 0, DONE = 1 } Outcome;
+typedef enum { FAILED = -1, FALLBACK = 0, DONE = 1 } Outcome;
 
 typedef struct {
     PyObject *slots;     /* list of SLOTS dicts */
     PyObject *deadlines; /* dict: key to ms since the epoch */
     ExpiryIndex *order;  /* the same deadlines, sorted */
     char *changed;       /* SLOTS bytes; NULL: only reads are allowed */
-    PyObject *told;      /* list that gets each changed key; NULL: nobody asks */
-    PyObject *awaited;   /* dict of keys whose writes are UNUSUAL: somebody has to hear of each at once; NULL: none */
+    PyObject *changed_keys;      /* list that collects the changed keys; NULL if not needed */
+    PyObject *awaited;   /* dict of keys with blocked clients, whose writes fall back; NULL if none */
     Ledger *ledger;      /* NULL: memory is not limited */
     long long now_ms;
     Py_ssize_t size_change;
     PyObject *set_type, *zset_type;
     Replies replies;
     Py_ssize_t misses; /* replies that are nil */
-    int eventual;      /* the database is: what is changed must be told apart */
+    int eventual;      /* whether the database is eventual, so changes must be captured */
 } Run;
 
 typedef struct {
-    const Word *words; /* the name included */
+    const Arg *argv; /* the name included */
     int count;
     int slot;      /* of the first key */
     PyObject *key; /* the first key */
 } Call;
 
 /* ---------------------------------------------------------------- hash slots */
-static uint16_t crc16_table[256]; /* CRC16/XMODEM, as Redis Cluster has it */
+static uint16_t crc16_table[256]; /* CRC16/XMODEM, as in Redis Cluster */
 
-static void crc16_begin(void)
+static void crc16_init(void)
 {
     for (int byte = 0; byte < 256; byte++) {
         uint16_t crc = (uint16_t)(byte << 8);
@@ -58,8 +58,8 @@ static void crc16_begin(void)
     }
 }
 
-/* The slot of a key: only what is inside the first {...} counts, if that is not empty. */
-static inline int slot_of(const Word *key)
+/* Return the hash slot of a key. If the key has a non-empty hash tag {...}, only the first tag is hashed. */
+static inline int slot_of(const Arg *key)
 {
     const char *at = key->at, *end = at + key->size, *open = memchr(at, '{', key->size);
     uint16_t crc = 0;
@@ -77,26 +77,26 @@ static inline int slot_of(const Word *key)
 
 static inline PyObject *slot_dict(const Run *run, int slot) { return PyList_GET_ITEM(run->slots, slot); }
 
-/* ---------------------------------------------------------------- look */
-static inline PyObject *bytes_of(const Word *word) { return PyBytes_FromStringAndSize(word->at, word->size); }
+/* ---------------------------------------------------------------- lookup */
+static inline PyObject *bytes_of(const Arg *word) { return PyBytes_FromStringAndSize(word->at, word->size); }
 
-/* When a key expires; 0: never. */
+/* Return the expiry time of a key, or 0 if it has none. */
 static inline long long deadline_of(const Run *run, PyObject *key)
 {
     PyObject *deadline = PyDict_GET_SIZE(run->deadlines) ? PyDict_GetItemWithError(run->deadlines, key) : NULL;
     return deadline ? PyLong_AsLongLong(deadline) : 0;
 }
 
-/* What a key holds; NULL if it is missing. A key whose time has come is UNUSUAL. */
+/* Get the value of a key, or NULL if it is missing. An expired key gives FALLBACK. */
 static inline Outcome peek(const Run *run, int slot, PyObject *key, PyObject **value)
 {
     long long deadline;
     *value = PyDict_GetItemWithError(slot_dict(run, slot), key);
     deadline = *value ? deadline_of(run, key) : 0;
-    return deadline && deadline <= run->now_ms ? UNUSUAL : DONE;
+    return deadline && deadline <= run->now_ms ? FALLBACK : DONE;
 }
 
-/* The same, and the key counts as used. */
+/* Like peek(), and record an access to the key. */
 static inline Outcome find(const Run *run, int slot, PyObject *key, PyObject **value)
 {
     Outcome outcome = peek(run, slot, key, value);
@@ -107,15 +107,15 @@ static inline Outcome find(const Run *run, int slot, PyObject *key, PyObject **v
 
 static inline int is_type(PyObject *value, const void *type) { return (const void *)Py_TYPE(value) == type; }
 
-/* What the first key holds; NULL if it is missing. Anything but a `type` is UNUSUAL. */
-static inline Outcome look(const Run *run, const Call *call, const void *type, PyObject **value)
+/* Get the value of the first key, or NULL if it is missing. A value that is not a `type` gives FALLBACK. */
+static inline Outcome lookup_typed(const Run *run, const Call *call, const void *type, PyObject **value)
 {
     Outcome outcome = find(run, call->slot, call->key, value);
-    return *value && !is_type(*value, type) ? UNUSUAL : outcome;
+    return *value && !is_type(*value, type) ? FALLBACK : outcome;
 }
 
-/* A part of an object that keeps it alive. */
-static inline PyObject *part_of(PyObject *owner, PyObject *name)
+/* Return a borrowed reference to an attribute, which `owner` keeps alive. */
+static inline PyObject *borrow_attr(PyObject *owner, PyObject *name)
 {
     PyObject *part = PyObject_GetAttr(owner, name);
     Py_XDECREF(part);
@@ -123,31 +123,31 @@ static inline PyObject *part_of(PyObject *owner, PyObject *name)
 }
 
 /* ---------------------------------------------------------------- change */
-/* Should there be no memory for the list, run() sees that an exception is set. */
-static inline void tell(const Run *run, int slot, PyObject *key)
+/* Record that a key has changed. If appending runs out of memory, run() sees the pending exception. */
+static inline void note_changed(const Run *run, int slot, PyObject *key)
 {
     run->changed[slot] = 1;
-    if (run->told)
-        (void)PyList_Append(run->told, key);
+    if (run->changed_keys)
+        (void)PyList_Append(run->changed_keys, key);
 }
 
-/* The same of a container that was changed in place. */
-static inline void mark(const Run *run, int slot, PyObject *key)
+/* Record that a container was changed in place. */
+static inline void note_container_changed(const Run *run, int slot, PyObject *key)
 {
-    tell(run, slot, key);
+    note_changed(run, slot, key);
     if (run->ledger)
         ledger_changed(run->ledger, key, PyDict_GetItemWithError(slot_dict(run, slot), key));
 }
 
-/* Store a value; a deadline that the key has stays. */
-static inline Outcome keep(Run *run, int slot, PyObject *key, PyObject *value)
+/* Store a value and keep the key's deadline. */
+static inline Outcome store_keep_ttl(Run *run, int slot, PyObject *key, PyObject *value)
 {
     PyObject *dict = slot_dict(run, slot);
     Py_ssize_t before = PyDict_GET_SIZE(dict);
     if (PyDict_SetItem(dict, key, value))
         return FAILED;
     run->size_change += PyDict_GET_SIZE(dict) - before;
-    tell(run, slot, key);
+    note_changed(run, slot, key);
     if (run->ledger)
         ledger_stored(run->ledger, key, value);
     return DONE;
@@ -165,43 +165,43 @@ static inline Outcome forget_deadline(const Run *run, PyObject *key)
 /* Store a value without a deadline. */
 static inline Outcome store(Run *run, int slot, PyObject *key, PyObject *value)
 {
-    return keep(run, slot, key, value) == DONE ? forget_deadline(run, key) : FAILED;
+    return store_keep_ttl(run, slot, key, value) == DONE ? forget_deadline(run, key) : FAILED;
 }
 
-/* Remove a key that is there. */
+/* Remove a key that exists. */
 static inline Outcome drop(Run *run, int slot, PyObject *key)
 {
     if (PyDict_DelItem(slot_dict(run, slot), key))
         return FAILED;
     run->size_change--;
-    tell(run, slot, key);
+    note_changed(run, slot, key);
     if (run->ledger)
         ledger_forget(run->ledger, key);
     return forget_deadline(run, key);
 }
 
-/* As look(), but a missing key gets an empty container, which the command must fill. */
-static inline Outcome look_or_make(Run *run, const Call *call, void *type, PyObject **value)
+/* Like lookup_typed(), but create an empty container for a missing key. The command must fill it. */
+static inline Outcome lookup_or_create(Run *run, const Call *call, void *type, PyObject **value)
 {
-    Outcome outcome = look(run, call, type, value);
+    Outcome outcome = lookup_typed(run, call, type, value);
     if (outcome == DONE && !*value) {
         *value = PyObject_CallNoArgs(type);
         outcome = *value ? store(run, call->slot, call->key, *value) : FAILED;
-        Py_XDECREF(*value); /* the dict has it */
+        Py_XDECREF(*value); /* the dict holds a reference */
     }
     return outcome;
 }
 
-/* After something was taken out of a container: `left` elements are still there. */
-static inline Outcome taken_from(Run *run, const Call *call, Py_ssize_t left)
+/* Record a removal from a container, and delete the key if no elements are `left`. */
+static inline Outcome after_removal(Run *run, const Call *call, Py_ssize_t left)
 {
-    mark(run, call->slot, call->key);
+    note_container_changed(run, call->slot, call->key);
     return left ? DONE : drop(run, call->slot, call->key);
 }
 
-/* ---------------------------------------------------------------- words and answers */
-/* A word in any mixture of cases; `upper` has only letters. */
-static inline int is_word(const Word *word, const char *upper)
+/* ---------------------------------------------------------------- arguments and replies */
+/* Compare an argument with `upper`, ignoring case. `upper` must contain only letters. */
+static inline int arg_equals(const Arg *word, const char *upper)
 {
     Py_ssize_t size = (Py_ssize_t)strlen(upper);
     if (word->size != size)
@@ -212,10 +212,10 @@ static inline int is_word(const Word *word, const char *upper)
     return 1;
 }
 
-enum { DIGITS_MAX = 18 }; /* of a whole number that fits 64 bits whatever it is */
+enum { DIGITS_MAX = 18 }; /* any integer with this many digits fits into 64 bits */
 
-/* The shortest spelling of a number of at most `digits` digits. */
-static inline int whole_number(const char *at, Py_ssize_t size, int digits, long long *number)
+/* Parse an integer in canonical form with at most `digits` digits. */
+static inline int parse_integer(const char *at, Py_ssize_t size, int digits, long long *number)
 {
     int negative = size > 0 && at[0] == '-';
     long long found = 0;
@@ -232,26 +232,26 @@ static inline int whole_number(const char *at, Py_ssize_t size, int digits, long
     return 1;
 }
 
-static inline int number_in(const Word *word, long long *number)
+static inline int number_in(const Arg *word, long long *number)
 {
-    return whole_number(word->at, word->size, DIGITS_MAX, number);
+    return parse_integer(word->at, word->size, DIGITS_MAX, number);
 }
 
-static inline Outcome answer_text(Run *run, const char *text)
+static inline Outcome reply_text(Run *run, const char *text)
 {
-    return put_text(&run->replies, text, (Py_ssize_t)strlen(text)) ? DONE : UNUSUAL;
+    return put_text(&run->replies, text, (Py_ssize_t)strlen(text)) ? DONE : FALLBACK;
 }
 
-static inline Outcome answer_number(Run *run, long long number)
+static inline Outcome reply_number(Run *run, long long number)
 {
-    return put_number(&run->replies, ':', number) ? DONE : UNUSUAL;
+    return put_number(&run->replies, ':', number) ? DONE : FALLBACK;
 }
 
-/* A string, or nil for NULL. */
-static inline Outcome answer_bulk(Run *run, PyObject *value)
+/* Reply with a bulk string, or with nil for NULL. */
+static inline Outcome reply_bulk(Run *run, PyObject *value)
 {
     run->misses += value == NULL;
-    return (value ? put_bulk(&run->replies, value) : put_nil(&run->replies)) ? DONE : UNUSUAL;
+    return (value ? put_bulk(&run->replies, value) : put_nil(&run->replies)) ? DONE : FALLBACK;
 }
 
 #endif

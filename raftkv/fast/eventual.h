@@ -1,5 +1,5 @@
-/* Writes of plain strings in an eventual database, as the records that go to its log and to other members. What they mean
- * is said in raftkv/eventual/; a record is, byte for byte, what raftkv/eventual/operations.py makes of the same write. */
+/* Encodes and applies the CRDT operations for writes to plain strings in an eventual database. raftkv/eventual/ defines
+ * their meaning. A record is byte for byte what raftkv/eventual/operations.py encodes for the same write. */
 #ifndef RAFTKV_EVENTUAL_H
 #define RAFTKV_EVENTUAL_H
 
@@ -8,7 +8,7 @@
 
 enum {
     SHARDS = 256,
-    SLOTS_A_SHARD = SLOTS / SHARDS,
+    SLOTS_PER_SHARD = SLOTS / SHARDS,
     TIME_BYTES = 8,
     STAMP_BYTES = 14,
     RECORD_BYTES = 96, /* at most, besides key and value */
@@ -19,13 +19,13 @@ enum {
 
 typedef struct {
     PyObject *slots, *deadlines; /* of the database, as in Run */
-    PyObject *entries;           /* list of SHARDS dicts: key to the stamp of its only write, or to something else */
-    PyObject *seen;              /* list of SHARDS dicts: replica to its newest stamp */
+    PyObject *entries;           /* list of SHARDS dicts: key to the timestamp of its only write, or to other metadata */
+    PyObject *seen;              /* list of SHARDS version vectors */
     PyObject *replica;
-    Py_buffer digests;           /* SHARDS uint64_t, as in View.digests */
+    Py_buffer digests;           /* SHARDS uint64_t, as in EventualDatabase.digests */
     Ledger *ledger;
     long long number; /* of the database */
-    uint64_t time;    /* of the newest stamp */
+    uint64_t time;    /* of the newest timestamp */
 } Store;
 
 /* ---------------------------------------------------------------- MessagePack */
@@ -56,7 +56,7 @@ static inline char *pack_text(char *to, const char *text, int size)
     return to + size;
 }
 
-/* Operation(stamp, number, key, [Part(TEXT, [Change(b"", value, [mark])])], Life([], deadline, [(b"", stamp)])) */
+/* Operation(stamp, number, key, [Part(TEXT, [Change(b"", value, [mark])])], TtlChange([], deadline, [(b"", stamp)])) */
 static PyObject *record_of(const Store *store, PyObject *key, PyObject *value, PyObject *mark, PyObject *stamp,
                            uint64_t deadline)
 {
@@ -105,7 +105,7 @@ static inline uint64_t digest_of(PyObject *stamp)
     return stamp ? murmur_of((const unsigned char *)PyBytes_AS_STRING(stamp), PyBytes_GET_SIZE(stamp), 0) : 0;
 }
 
-/* View.set_mark for a plain string: `stamp` replaces `mark`, which may be NULL. 0, or -1. */
+/* EventualDatabase.set_mark for a plain string: `stamp` replaces `mark`, which may be NULL. Return 0, or -1 on error. */
 static int set_mark(Store *store, int shard, PyObject *key, PyObject *mark, PyObject *stamp)
 {
     uint64_t change = digest_of(mark) ^ digest_of(stamp); /* first: the dict may hold the last reference to mark */
@@ -115,66 +115,66 @@ static int set_mark(Store *store, int shard, PyObject *key, PyObject *mark, PyOb
     return 0;
 }
 
-static PyObject *told_of(int shard, PyObject *stamp, PyObject *record)
+static PyObject *operation_tuple(int shard, PyObject *stamp, PyObject *record)
 {
-    PyObject *number = PyLong_FromLong(shard), *told = number ? PyTuple_Pack(3, number, stamp, record) : NULL;
+    PyObject *number = PyLong_FromLong(shard), *operation = number ? PyTuple_Pack(3, number, stamp, record) : NULL;
     Py_XDECREF(number);
-    return told;
+    return operation;
 }
 
-/* Stamp what is at a key now, and add (shard, stamp, record) to `found`. UNUSUAL: it is, or was, no plain string. */
-static Outcome note_string(Store *store, PyObject *key, PyObject *found)
+/* Timestamp a key's value and append (shard, timestamp, record) to `found`. FALLBACK unless it is and was a plain string. */
+static Outcome capture_string(Store *store, PyObject *key, PyObject *found)
 {
-    const Word word = {PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)};
-    int slot = slot_of(&word), shard = slot / SLOTS_A_SHARD;
+    const Arg word = {PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)};
+    int slot = slot_of(&word), shard = slot / SLOTS_PER_SHARD;
     PyObject *entries = PyList_GET_ITEM(store->entries, shard), *seen = PyList_GET_ITEM(store->seen, shard);
     PyObject *value = PyDict_GetItemWithError(PyList_GET_ITEM(store->slots, slot), key);
-    PyObject *mark = PyDict_GetItemWithError(entries, key), *stamp, *record = NULL, *told = NULL;
+    PyObject *mark = PyDict_GetItemWithError(entries, key), *stamp, *record = NULL, *operation = NULL;
     PyObject *deadline = PyDict_GET_SIZE(store->deadlines) ? PyDict_GetItemWithError(store->deadlines, key) : NULL;
     long long at_ms = deadline ? PyLong_AsLongLong(deadline) : 0;
     Outcome outcome = FAILED;
     if (!value || !PyBytes_CheckExact(value) || (mark && !PyBytes_CheckExact(mark)) || (at_ms && at_ms >> 32 <= 0) ||
         at_ms == FOREVER)
-        return UNUSUAL;
+        return FALLBACK;
     stamp = next_stamp(store);
     if (stamp)
         record = record_of(store, key, value, mark, stamp, (uint64_t)at_ms);
     if (record)
-        told = told_of(shard, stamp, record);
-    if (told && !PyList_Append(found, told) && !set_mark(store, shard, key, mark, stamp) &&
+        operation = operation_tuple(shard, stamp, record);
+    if (operation && !PyList_Append(found, operation) && !set_mark(store, shard, key, mark, stamp) &&
         !PyDict_SetItem(seen, store->replica, stamp))
         outcome = DONE;
     Py_XDECREF(stamp);
     Py_XDECREF(record);
-    Py_XDECREF(told);
+    Py_XDECREF(operation);
     return outcome;
 }
 
-static inline int is_row_of(PyObject *list, Py_ssize_t size) { return PyList_CheckExact(list) && PyList_GET_SIZE(list) == size; }
+static inline int is_list_of(PyObject *list, Py_ssize_t size) { return PyList_CheckExact(list) && PyList_GET_SIZE(list) == size; }
 
 static int is_store(const Store *store)
 {
-    return is_row_of(store->slots, SLOTS) && is_row_of(store->entries, SHARDS) && is_row_of(store->seen, SHARDS) &&
+    return is_list_of(store->slots, SLOTS) && is_list_of(store->entries, SHARDS) && is_list_of(store->seen, SHARDS) &&
            store->digests.len == SHARDS * (Py_ssize_t)sizeof(uint64_t);
 }
 
-static PyObject *note_strings(PyObject *Py_UNUSED(module), PyObject *args)
+static PyObject *capture_strings(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    PyObject *told, *found, *rest, *key, *written;
+    PyObject *changed, *found, *rest, *key, *written;
     Py_ssize_t at = 0;
     unsigned long long time;
     Store store;
-    if (!PyArg_ParseTuple(args, "O!LKO!OO!OOw*", &PyDict_Type, &told, &store.number, &time, &PyBytes_Type, &store.replica,
+    if (!PyArg_ParseTuple(args, "O!LKO!OO!OOw*", &PyDict_Type, &changed, &store.number, &time, &PyBytes_Type, &store.replica,
                           &store.slots, &PyDict_Type, &store.deadlines, &store.entries, &store.seen, &store.digests))
         return NULL;
     store.time = time;
     found = PyList_New(0);
     rest = PyDict_New();
-    while (found && rest && PyDict_Next(told, &at, &key, &written)) {
-        int usual = written == Py_True && PyBytes_CheckExact(key) && store.number >= 0 && store.number < 128 &&
+    while (found && rest && PyDict_Next(changed, &at, &key, &written)) {
+        int eligible = written == Py_True && PyBytes_CheckExact(key) && store.number >= 0 && store.number < 128 &&
                     PyBytes_GET_SIZE(store.replica) == STAMP_BYTES - TIME_BYTES && is_store(&store);
-        Outcome outcome = usual ? note_string(&store, key, found) : UNUSUAL;
-        if (outcome == FAILED || (outcome == UNUSUAL && PyDict_SetItem(rest, key, written)))
+        Outcome outcome = eligible ? capture_string(&store, key, found) : FALLBACK;
+        if (outcome == FAILED || (outcome == FALLBACK && PyDict_SetItem(rest, key, written)))
             break;
     }
     PyBuffer_Release(&store.digests);
@@ -189,8 +189,8 @@ static PyObject *note_strings(PyObject *Py_UNUSED(module), PyObject *args)
 typedef struct {
     const char *stamp;
     int number;
-    Word key, value, mark; /* mark.at is NULL if the write takes the place of nothing */
-} Heard;
+    Arg key, value, mark; /* mark.at is NULL if the write supersedes nothing */
+} RemoteWrite;
 
 static inline int skip(const char **at, const char *end, const char *text, int size)
 {
@@ -200,7 +200,7 @@ static inline int skip(const char **at, const char *end, const char *text, int s
     return 1;
 }
 
-static int read_packed(const char **at, const char *end, Word *word)
+static int read_packed(const char **at, const char *end, Arg *word)
 {
     const uint8_t *p = (const uint8_t *)*at;
     int width = end - *at < 5 ? 0 : p[0] == 0xc4 ? 1 : p[0] == 0xc5 ? 2 : p[0] == 0xc6 ? 4 : 0;
@@ -215,33 +215,33 @@ static int read_packed(const char **at, const char *end, Word *word)
     return 1;
 }
 
-static inline int read_stamp(const char **at, const char *end, Word *stamp)
+static inline int read_stamp(const char **at, const char *end, Arg *stamp)
 {
     return read_packed(at, end, stamp) && stamp->size == STAMP_BYTES;
 }
 
-/* What every record begins with: stamp, database, key. That of FLUSHDB has no key. */
-static int read_head(const char **at, const char *end, Heard *heard)
+/* Parse the start of a record: timestamp, database and key. Fails for FLUSHDB, which has no key. */
+static int read_head(const char **at, const char *end, RemoteWrite *remote)
 {
-    Word stamp;
+    Arg stamp;
     if (!skip(at, end, "\x97", 1) || !read_stamp(at, end, &stamp) || *at == end || (uint8_t)**at > 0x7f)
         return 0;
-    heard->stamp = stamp.at;
-    heard->number = *(*at)++;
-    return read_packed(at, end, &heard->key) && heard->key.size;
+    remote->stamp = stamp.at;
+    remote->number = *(*at)++;
+    return read_packed(at, end, &remote->key) && remote->key.size;
 }
 
-/* What record_of() writes for a string without a deadline. */
-static int read_string(const char **at, const char *end, Heard *heard)
+/* Parse the rest of what record_of() writes for a string without a deadline. */
+static int read_string(const char **at, const char *end, RemoteWrite *remote)
 {
-    heard->mark.at = NULL;
-    return skip(at, end, "\x91\x93\x00\x91\x95\xc4\x00", 7) && read_packed(at, end, &heard->value) &&
-           (skip(at, end, "\x90", 1) || (skip(at, end, "\x91", 1) && read_stamp(at, end, &heard->mark))) &&
+    remote->mark.at = NULL;
+    return skip(at, end, "\x91\x93\x00\x91\x95\xc4\x00", 7) && read_packed(at, end, &remote->value) &&
+           (skip(at, end, "\x90", 1) || (skip(at, end, "\x91", 1) && read_stamp(at, end, &remote->mark))) &&
            skip(at, end, "\x90\xc0\xc2\xc0\x90\xff", 6) && *at == end;
 }
 
-/* Hear of a stamp: 1, or 0 if that is old, or -1. */
-static int hear(PyObject *vector, PyObject *replica, PyObject *stamp)
+/* Advance a version vector to `stamp`. Return 1 if it advanced, 0 if it already covered the timestamp, -1 on error. */
+static int advance_vector(PyObject *vector, PyObject *replica, PyObject *stamp)
 {
     PyObject *known = PyDict_GetItemWithError(vector, replica);
     if (known && (!PyBytes_CheckExact(known) || PyBytes_GET_SIZE(known) != STAMP_BYTES ||
@@ -250,21 +250,21 @@ static int hear(PyObject *vector, PyObject *replica, PyObject *stamp)
     return PyDict_SetItem(vector, replica, stamp) ? -1 : 1;
 }
 
-/* Put a string where nothing is, or that which it takes the place of, and nothing else is known of it. */
-static Outcome put_heard(Store *store, const Heard *heard, int slot, PyObject *stamp, Py_ssize_t *grown)
+/* Store a remote string if the key is missing or holds exactly the superseded write, and has no deadline. */
+static Outcome store_remote(Store *store, const RemoteWrite *remote, int slot, PyObject *stamp, Py_ssize_t *grown)
 {
-    PyObject *dict = PyList_GET_ITEM(store->slots, slot), *entries = PyList_GET_ITEM(store->entries, slot / SLOTS_A_SHARD);
-    PyObject *key = bytes_of(&heard->key), *value = NULL, *mark;
+    PyObject *dict = PyList_GET_ITEM(store->slots, slot), *entries = PyList_GET_ITEM(store->entries, slot / SLOTS_PER_SHARD);
+    PyObject *key = bytes_of(&remote->key), *value = NULL, *mark;
     Py_ssize_t before = PyDict_GET_SIZE(dict);
     Outcome outcome = FAILED;
     if (key) {
         mark = PyDict_GetItemWithError(entries, key);
-        if (!mark != !heard->mark.at || (mark && (!PyBytes_CheckExact(mark) || PyBytes_GET_SIZE(mark) != STAMP_BYTES ||
-                                                  memcmp(PyBytes_AS_STRING(mark), heard->mark.at, STAMP_BYTES))) ||
+        if (!mark != !remote->mark.at || (mark && (!PyBytes_CheckExact(mark) || PyBytes_GET_SIZE(mark) != STAMP_BYTES ||
+                                                  memcmp(PyBytes_AS_STRING(mark), remote->mark.at, STAMP_BYTES))) ||
             PyDict_GetItemWithError(store->deadlines, key))
-            outcome = UNUSUAL;
-        else if ((value = bytes_of(&heard->value)) && !PyDict_SetItem(dict, key, value) &&
-                 !set_mark(store, slot / SLOTS_A_SHARD, key, mark, stamp))
+            outcome = FALLBACK;
+        else if ((value = bytes_of(&remote->value)) && !PyDict_SetItem(dict, key, value) &&
+                 !set_mark(store, slot / SLOTS_PER_SHARD, key, mark, stamp))
             outcome = DONE;
         if (outcome == DONE && store->ledger)
             ledger_stored(store->ledger, key, value);
@@ -275,51 +275,51 @@ static Outcome put_heard(Store *store, const Heard *heard, int slot, PyObject *s
     return outcome;
 }
 
-/* One record of another member. UNUSUAL: nothing was done. */
-static Outcome hear_record(Store *store, PyObject *known, PyObject *record, PyObject *found, Py_ssize_t *grown,
+/* Apply one record from another member. FALLBACK means that nothing was changed. */
+static Outcome apply_record(Store *store, PyObject *known, PyObject *record, PyObject *found, Py_ssize_t *grown,
                            uint64_t latest)
 {
     const char *at = PyBytes_AS_STRING(record), *end = at + PyBytes_GET_SIZE(record);
-    Heard heard;
-    PyObject *stamp, *replica, *seen, *newest, *told = NULL;
+    RemoteWrite remote;
+    PyObject *stamp, *replica, *seen, *newest, *operation = NULL;
     uint64_t time = 0;
     int slot, shard;
-    Outcome outcome = UNUSUAL;
-    if (!read_head(&at, end, &heard) || heard.number != store->number)
-        return UNUSUAL;
+    Outcome outcome = FALLBACK;
+    if (!read_head(&at, end, &remote) || remote.number != store->number)
+        return FALLBACK;
     for (int i = 0; i < TIME_BYTES; i++)
-        time = time << 8 | (uint8_t)heard.stamp[i];
+        time = time << 8 | (uint8_t)remote.stamp[i];
     if (time > latest)
-        return UNUSUAL;
-    slot = slot_of(&heard.key);
-    shard = slot / SLOTS_A_SHARD;
+        return FALLBACK;
+    slot = slot_of(&remote.key);
+    shard = slot / SLOTS_PER_SHARD;
     seen = PyList_GET_ITEM(store->seen, shard);
-    stamp = PyBytes_FromStringAndSize(heard.stamp, STAMP_BYTES);
-    replica = PyBytes_FromStringAndSize(heard.stamp + TIME_BYTES, STAMP_BYTES - TIME_BYTES);
+    stamp = PyBytes_FromStringAndSize(remote.stamp, STAMP_BYTES);
+    replica = PyBytes_FromStringAndSize(remote.stamp + TIME_BYTES, STAMP_BYTES - TIME_BYTES);
     if (!stamp || !replica)
         outcome = FAILED;
     else {
         newest = PyDict_GetItemWithError(seen, replica);
         if (newest && PyBytes_CheckExact(newest) && PyBytes_GET_SIZE(newest) == STAMP_BYTES &&
-            memcmp(PyBytes_AS_STRING(newest), heard.stamp, STAMP_BYTES) >= 0)
-            outcome = DONE; /* of before */
-        else if (read_string(&at, end, &heard)) {
-            outcome = put_heard(store, &heard, slot, stamp, grown);
-            if (outcome == DONE && (!(told = told_of(shard, stamp, record)) || PyList_Append(found, told) ||
-                                    hear(seen, replica, stamp) < 0))
+            memcmp(PyBytes_AS_STRING(newest), remote.stamp, STAMP_BYTES) >= 0)
+            outcome = DONE; /* a duplicate */
+        else if (read_string(&at, end, &remote)) {
+            outcome = store_remote(store, &remote, slot, stamp, grown);
+            if (outcome == DONE && (!(operation = operation_tuple(shard, stamp, record)) || PyList_Append(found, operation) ||
+                                    advance_vector(seen, replica, stamp) < 0))
                 outcome = FAILED;
             store->time = Py_MAX(store->time, time);
         }
     }
-    if (outcome == DONE && known != Py_None && hear(PyList_GET_ITEM(known, shard), replica, stamp) < 0)
+    if (outcome == DONE && known != Py_None && advance_vector(PyList_GET_ITEM(known, shard), replica, stamp) < 0)
         outcome = FAILED;
     Py_XDECREF(stamp);
     Py_XDECREF(replica);
-    Py_XDECREF(told);
+    Py_XDECREF(operation);
     return outcome;
 }
 
-static PyObject *hear_strings(PyObject *Py_UNUSED(module), PyObject *args)
+static PyObject *apply_strings(PyObject *Py_UNUSED(module), PyObject *args)
 {
     PyObject *records, *known, *ledger, *found;
     Py_ssize_t at, grown = 0;
@@ -337,11 +337,11 @@ static PyObject *hear_strings(PyObject *Py_UNUSED(module), PyObject *args)
         PyBuffer_Release(&store.digests);
         return NULL;
     }
-    if (!is_store(&store) || (known != Py_None && !is_row_of(known, SHARDS)))
-        outcome = UNUSUAL;
+    if (!is_store(&store) || (known != Py_None && !is_list_of(known, SHARDS)))
+        outcome = FALLBACK;
     while (outcome == DONE && at < PyList_GET_SIZE(records)) {
         PyObject *record = PyList_GET_ITEM(records, at);
-        outcome = PyBytes_CheckExact(record) ? hear_record(&store, known, record, found, &grown, latest) : UNUSUAL;
+        outcome = PyBytes_CheckExact(record) ? apply_record(&store, known, record, found, &grown, latest) : FALLBACK;
         at += outcome == DONE;
     }
     PyBuffer_Release(&store.digests);

@@ -38,7 +38,7 @@ static inline int expiry_compare(const Expiry *a, const Expiry *b)
     return order ? order : (a_size > b_size) - (a_size < b_size);
 }
 
-/* The block where `wanted` is or belongs, and its position there; true if it is present. There must be a block. */
+/* Find the block and position where `wanted` is or belongs, and return whether it is present. There must be a block. */
 static int expiry_find(const ExpiryIndex *self, const Expiry *wanted, Py_ssize_t *number, Py_ssize_t *position)
 {
     Py_ssize_t low = 0, high = self->count - 1;
@@ -219,7 +219,7 @@ static PyObject *ExpiryIndex_due(ExpiryIndex *self, PyObject *args)
     int beyond;
     if (!PyArg_ParseTuple(args, "O!n", &PyLong_Type, &now, &limit) || !(keys = PyList_New(0)))
         return NULL;
-    now_ms = PyLong_AsLongLongAndOverflow(now, &beyond); /* the stamp of an entry is unsigned */
+    now_ms = PyLong_AsLongLongAndOverflow(now, &beyond); /* the timestamp of an entry is unsigned */
     if (beyond)
         now_ms = beyond > 0 ? LLONG_MAX : LLONG_MIN;
     for (Py_ssize_t number = 0; number < self->count; number++) {

@@ -1,5 +1,5 @@
-/* Commands on keys of any type, and their time to live. The meaning of each command is that of the function of its name
- * in raftkv/commands/; whatever these would refuse, or do in a rare way, is UNUSUAL here. */
+/* Commands on keys of any type and on their TTLs. The handler of the same name in raftkv/commands/ defines each command.
+ * Errors and rare cases return FALLBACK here. */
 #ifndef RAFTKV_KEYS_H
 #define RAFTKV_KEYS_H
 
@@ -10,33 +10,33 @@ static Outcome exists(Run *run, const Call *call)
 {
     int found = 0;
     for (int i = 1; i < call->count; i++) {
-        PyObject *key = bytes_of(&call->words[i]), *value;
-        Outcome outcome = key ? peek(run, slot_of(&call->words[i]), key, &value) : FAILED;
+        PyObject *key = bytes_of(&call->argv[i]), *value;
+        Outcome outcome = key ? peek(run, slot_of(&call->argv[i]), key, &value) : FAILED;
         Py_XDECREF(key);
         if (outcome != DONE)
             return outcome;
         found += value != NULL;
     }
-    return answer_number(run, found);
+    return reply_number(run, found);
 }
 
 static Outcome del(Run *run, const Call *call)
 {
     int found = 0;
     for (int i = 1; i < call->count; i++) {
-        int slot = slot_of(&call->words[i]), there;
-        PyObject *key = bytes_of(&call->words[i]), *value;
-        /* A key whose time has come goes, too, but does not count: never UNUSUAL, for others may be gone already. */
+        int slot = slot_of(&call->argv[i]), there;
+        PyObject *key = bytes_of(&call->argv[i]), *value;
+        /* An expired key is removed but not counted. Never fall back here: earlier keys may already be deleted. */
         Outcome outcome = key ? peek(run, slot, key, &value) : FAILED;
         there = outcome == DONE && value;
         found += there;
-        if (outcome == UNUSUAL || there)
+        if (outcome == FALLBACK || there)
             outcome = drop(run, slot, key);
         Py_XDECREF(key);
         if (outcome == FAILED)
             return FAILED;
     }
-    return answer_number(run, found);
+    return reply_number(run, found);
 }
 
 static Outcome type(Run *run, const Call *call)
@@ -47,8 +47,8 @@ static Outcome type(Run *run, const Call *call)
         return outcome;
     if (value && !PyBytes_CheckExact(value) && !PyDict_CheckExact(value) && !is_type(value, deque_type) &&
         !is_type(value, run->set_type) && !is_type(value, run->zset_type))
-        return UNUSUAL;
-    return answer_text(run, !value                            ? "+none\r\n"
+        return FALLBACK;
+    return reply_text(run, !value                            ? "+none\r\n"
                             : PyBytes_CheckExact(value)       ? "+string\r\n"
                             : PyDict_CheckExact(value)        ? "+hash\r\n"
                             : is_type(value, deque_type)      ? "+list\r\n"
@@ -57,20 +57,20 @@ static Outcome type(Run *run, const Call *call)
 }
 
 /* ---------------------------------------------------------------- time to live */
-enum { LIFE_DIGITS_MAX = 12 }; /* of seconds: far from any overflow */
+enum { TTL_DIGITS_MAX = 12 }; /* of seconds: far from any overflow */
 
-/* The value of an option EX or PX in milliseconds; 0 for anything else. */
-static inline long long life_of(const Word *name, const Word *number)
+/* Return the value of an EX or PX option in milliseconds, or 0 for anything else. */
+static inline long long parse_ttl(const Arg *name, const Arg *number)
 {
     long long units;
-    int unit_ms = is_word(name, "EX") ? 1000 : is_word(name, "PX") ? 1 : 0;
-    return whole_number(number->at, number->size, LIFE_DIGITS_MAX, &units) && units > 0 ? units * unit_ms : 0;
+    int unit_ms = arg_equals(name, "EX") ? 1000 : arg_equals(name, "PX") ? 1 : 0;
+    return parse_integer(number->at, number->size, TTL_DIGITS_MAX, &units) && units > 0 ? units * unit_ms : 0;
 }
 
-/* Let the first key, which is there, expire so many milliseconds from now. */
-static Outcome set_deadline(Run *run, const Call *call, long long life_ms)
+/* Set the first key, which must exist, to expire after `ttl_ms`. */
+static Outcome set_deadline(Run *run, const Call *call, long long ttl_ms)
 {
-    long long before = deadline_of(run, call->key), at_ms = run->now_ms + life_ms;
+    long long before = deadline_of(run, call->key), at_ms = run->now_ms + ttl_ms;
     PyObject *at = PyLong_FromLongLong(at_ms);
     Outcome outcome = FAILED;
     if (at && !PyDict_SetItem(run->deadlines, call->key, at)) {
@@ -78,20 +78,20 @@ static Outcome set_deadline(Run *run, const Call *call, long long life_ms)
             expiry_discard(run->order, before, call->key);
         outcome = expiry_add(run->order, at_ms, call->key) ? DONE : FAILED;
     }
-    tell(run, call->slot, call->key);
+    note_changed(run, call->slot, call->key);
     Py_XDECREF(at);
     return outcome;
 }
 
 static Outcome expire_in(Run *run, const Call *call, const char *unit)
 {
-    const Word name = {unit, 2};
+    const Arg name = {unit, 2};
     PyObject *value;
-    long long life_ms = life_of(&name, &call->words[2]);
-    Outcome outcome = life_ms ? find(run, call->slot, call->key, &value) : UNUSUAL;
+    long long ttl_ms = parse_ttl(&name, &call->argv[2]);
+    Outcome outcome = ttl_ms ? find(run, call->slot, call->key, &value) : FALLBACK;
     if (outcome == DONE && value)
-        outcome = set_deadline(run, call, life_ms);
-    return outcome == DONE ? answer_number(run, value != NULL) : outcome;
+        outcome = set_deadline(run, call, ttl_ms);
+    return outcome == DONE ? reply_number(run, value != NULL) : outcome;
 }
 
 static Outcome expire(Run *run, const Call *call) { return expire_in(run, call, "EX"); }
@@ -106,7 +106,7 @@ static Outcome time_left(Run *run, const Call *call, int unit_ms)
     if (outcome != DONE)
         return outcome;
     deadline = value ? deadline_of(run, call->key) : 0;
-    return answer_number(run, deadline ? (deadline - run->now_ms + unit_ms / 2) / unit_ms : value ? -1 : -2);
+    return reply_number(run, deadline ? (deadline - run->now_ms + unit_ms / 2) / unit_ms : value ? -1 : -2);
 }
 
 static Outcome ttl(Run *run, const Call *call) { return time_left(run, call, 1000); }
@@ -120,9 +120,9 @@ static Outcome persist(Run *run, const Call *call)
     int expires = outcome == DONE && value && deadline_of(run, call->key);
     if (expires) {
         outcome = forget_deadline(run, call->key);
-        tell(run, call->slot, call->key);
+        note_changed(run, call->slot, call->key);
     }
-    return outcome == DONE ? answer_number(run, expires) : outcome;
+    return outcome == DONE ? reply_number(run, expires) : outcome;
 }
 
 #endif

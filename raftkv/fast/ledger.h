@@ -1,7 +1,8 @@
-/* What a node notes of each key while memory is limited; plain_ledger.py is the same in Python, and says what it means.
+/* The "ledger": each key's size and LRU/LFU data while memory is limited. Python sees it as MemoryAccounting, which
+ * plain_accounting.py implements in Python and documents.
  *
- * A row takes 24 bytes, where a dict of lists takes 200, and rows can be drawn by chance. They stand in tables with open
- * addressing: many, so that none stops the node when it grows. */
+ * A row takes 24 bytes, where a dict of lists takes 200, and rows can be sampled at random. They are stored in many
+ * open-addressing tables, so that growing one table never stalls the node. */
 #ifndef RAFTKV_LEDGER_H
 #define RAFTKV_LEDGER_H
 
@@ -11,29 +12,29 @@
 
 enum {
     TABLES = 64,
-    PLACES_MIN = 8,
+    BUCKETS_MIN = 8,
     GRAIN = 16,
     POOLED_MAX = 512,
     COUNT_FIRST = 5,
     COUNT_MAX = 255,
     READS_MAX = 2048,
     READ_KEY_BYTES_MAX = 1024,
-    AT_ONCE_MAX = 32, /* elements of a container that is weighed here */
+    AT_ONCE_MAX = 32, /* the largest container that is measured here */
     GC_BYTES = 16,
-    NEIGHBOURS = 8, /* rows that are drawn together: they share lines of the processor's cache */
+    NEIGHBOURS = 8, /* adjacent rows are sampled together, as they share cache lines */
 };
 
 static PyObject *deque_type, *name_sizeof;
 
 typedef struct {
-    PyObject *key; /* NULL: the place is free */
+    PyObject *key; /* NULL: the bucket is free */
     uint32_t hash, grains;
-    uint64_t used_ms : 48, count : 8, untold : 1, container : 1;
-} Note;
+    uint64_t used_ms : 48, count : 8, unreported : 1, container : 1;
+} KeyStats;
 
 typedef struct {
-    Note *rows;
-    size_t places, taken; /* places: 0, or a power of two */
+    KeyStats *rows;
+    size_t buckets, taken; /* buckets: 0, or a power of two */
 } Table;
 
 typedef struct {
@@ -42,7 +43,7 @@ typedef struct {
     PyObject *changed, *reads, *last;
     long long total, now_ms, log_factor, decay_ms;
     Py_ssize_t keys;
-    uint64_t chance;
+    uint64_t rng_state;
     char by_frequency;
 } Ledger;
 
@@ -86,26 +87,26 @@ static inline uint32_t hash_of(PyObject *key) { return (uint32_t)PyObject_Hash(k
 
 static inline Table *table_of(Ledger *ledger, uint32_t hash) { return &ledger->tables[hash % TABLES]; }
 
-static inline size_t home_of(const Table *table, uint32_t hash) { return hash / TABLES & (table->places - 1); }
+static inline size_t home_bucket(const Table *table, uint32_t hash) { return hash / TABLES & (table->buckets - 1); }
 
-static inline size_t behind(const Table *table, size_t place) { return (place + 1) & (table->places - 1); }
+static inline size_t next_bucket(const Table *table, size_t place) { return (place + 1) & (table->buckets - 1); }
 
 static inline void ledger_prefetch(Ledger *ledger, PyObject *key)
 {
     uint32_t hash = hash_of(key);
     Table *table = table_of(ledger, hash);
-    if (table->places)
-        __builtin_prefetch(&table->rows[home_of(table, hash)]);
+    if (table->buckets)
+        __builtin_prefetch(&table->rows[home_bucket(table, hash)]);
 }
 
-static inline Note *note_of(Ledger *ledger, PyObject *key)
+static inline KeyStats *stats_of(Ledger *ledger, PyObject *key)
 {
     uint32_t hash = hash_of(key);
     Table *table = table_of(ledger, hash);
-    if (!table->places)
+    if (!table->buckets)
         return NULL;
-    for (size_t at = home_of(table, hash); table->rows[at].key; at = behind(table, at)) {
-        Note *row = &table->rows[at];
+    for (size_t at = home_bucket(table, hash); table->rows[at].key; at = next_bucket(table, at)) {
+        KeyStats *row = &table->rows[at];
         if (row->hash == hash && PyBytes_GET_SIZE(row->key) == PyBytes_GET_SIZE(key) &&
             !memcmp(PyBytes_AS_STRING(row->key), PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)))
             return row;
@@ -113,74 +114,74 @@ static inline Note *note_of(Ledger *ledger, PyObject *key)
     return NULL;
 }
 
-static inline Note *free_place(const Table *table, uint32_t hash)
+static inline KeyStats *free_bucket(const Table *table, uint32_t hash)
 {
-    size_t at = home_of(table, hash);
+    size_t at = home_bucket(table, hash);
     while (table->rows[at].key)
-        at = behind(table, at);
+        at = next_bucket(table, at);
     return &table->rows[at];
 }
 
-/* False: there is no memory, and the table stays as it is. */
-static int rebuild(Table *table, size_t places)
+/* Resize a table. Return false, leaving it unchanged, if memory runs out. */
+static int rebuild(Table *table, size_t buckets)
 {
-    Table made = {PyMem_Calloc(places, sizeof(Note)), places, table->taken};
-    if (!made.rows)
+    Table created = {PyMem_Calloc(buckets, sizeof(KeyStats)), buckets, table->taken};
+    if (!created.rows)
         return 0;
-    for (size_t at = 0; at < table->places; at++)
+    for (size_t at = 0; at < table->buckets; at++)
         if (table->rows[at].key)
-            *free_place(&made, table->rows[at].hash) = table->rows[at];
+            *free_bucket(&created, table->rows[at].hash) = table->rows[at];
     PyMem_Free(table->rows);
-    *table = made;
+    *table = created;
     return 1;
 }
 
-static Note *add_note(Ledger *ledger, PyObject *key)
+static KeyStats *add_stats(Ledger *ledger, PyObject *key)
 {
     uint32_t hash = hash_of(key);
     Table *table = table_of(ledger, hash);
-    Note *row;
-    if (4 * table->taken >= 3 * table->places && !rebuild(table, Py_MAX(2 * table->places, PLACES_MIN)))
-        return (Note *)PyErr_NoMemory();
-    row = free_place(table, hash);
-    *row = (Note){.key = Py_NewRef(key), .hash = hash, .used_ms = ledger->now_ms, .count = COUNT_FIRST};
+    KeyStats *row;
+    if (4 * table->taken >= 3 * table->buckets && !rebuild(table, Py_MAX(2 * table->buckets, BUCKETS_MIN)))
+        return (KeyStats *)PyErr_NoMemory();
+    row = free_bucket(table, hash);
+    *row = (KeyStats){.key = Py_NewRef(key), .hash = hash, .used_ms = ledger->now_ms, .count = COUNT_FIRST};
     table->taken++;
     ledger->keys++;
     Py_XSETREF(ledger->last, Py_NewRef(key));
     return row;
 }
 
-/* Rows behind it move up, unless that would bring them before their home: no search ends too early. */
-static void remove_note(Ledger *ledger, Note *row)
+/* Backward-shift deletion: later rows move up, but not before their home bucket, so no probe ends too early. */
+static void remove_stats(Ledger *ledger, KeyStats *row)
 {
     Table *table = table_of(ledger, row->hash);
-    size_t hole = row - table->rows, mask = table->places - 1;
+    size_t hole = row - table->rows, mask = table->buckets - 1;
     Py_DECREF(row->key);
-    for (size_t at = behind(table, hole); table->rows[at].key; at = behind(table, at))
-        if (((at - home_of(table, table->rows[at].hash)) & mask) >= ((at - hole) & mask)) {
+    for (size_t at = next_bucket(table, hole); table->rows[at].key; at = next_bucket(table, at))
+        if (((at - home_bucket(table, table->rows[at].hash)) & mask) >= ((at - hole) & mask)) {
             table->rows[hole] = table->rows[at];
             hole = at;
         }
     table->rows[hole].key = NULL;
     ledger->keys--;
-    if (4 * --table->taken < table->places && table->places > PLACES_MIN)
-        (void)rebuild(table, table->places / 2);
+    if (4 * --table->taken < table->buckets && table->buckets > BUCKETS_MIN)
+        (void)rebuild(table, table->buckets / 2);
 }
 
-/* ---------------------------------------------------------------- what commands do
- * Should there be no memory, the caller sees that an exception is set. */
+/* ---------------------------------------------------------------- updates from commands
+ * If memory runs out, the caller sees the pending exception. */
 static inline uint32_t draw(Ledger *ledger) /* the upper half of Knuth's linear congruential generator */
 {
-    ledger->chance = ledger->chance * 6364136223846793005u + 1442695040888963407u;
-    return (uint32_t)(ledger->chance >> 32);
+    ledger->rng_state = ledger->rng_state * 6364136223846793005u + 1442695040888963407u;
+    return (uint32_t)(ledger->rng_state >> 32);
 }
 
-static inline long long idle_ms(const Ledger *ledger, const Note *row)
+static inline long long idle_ms(const Ledger *ledger, const KeyStats *row)
 {
     return Py_MAX(ledger->now_ms - (long long)row->used_ms, 0);
 }
 
-static inline int count_of(const Ledger *ledger, const Note *row)
+static inline int count_of(const Ledger *ledger, const KeyStats *row)
 {
     long long periods = 0;
     if (ledger->decay_ms > 0 && idle_ms(ledger, row))
@@ -188,7 +189,7 @@ static inline int count_of(const Ledger *ledger, const Note *row)
     return (int)Py_MAX((long long)row->count - periods, 0);
 }
 
-static inline void count_use(Ledger *ledger, Note *row, PyObject *key)
+static inline void count_use(Ledger *ledger, KeyStats *row, PyObject *key)
 {
     if (ledger->by_frequency) {
         int count = count_of(ledger, row), again = key == ledger->last && PyBytes_GET_SIZE(key) > 1;
@@ -199,7 +200,7 @@ static inline void count_use(Ledger *ledger, Note *row, PyObject *key)
     row->used_ms = ledger->now_ms;
 }
 
-static inline void set_size(Ledger *ledger, Note *row, long long size)
+static inline void set_size(Ledger *ledger, KeyStats *row, long long size)
 {
     long long grains = Py_MIN(Py_MAX(size, 0) / GRAIN, UINT32_MAX);
     ledger->total += (grains - row->grains) * GRAIN;
@@ -208,22 +209,22 @@ static inline void set_size(Ledger *ledger, Note *row, long long size)
 
 static inline void ledger_use(Ledger *ledger, PyObject *key, int local)
 {
-    Note *row = note_of(ledger, key);
+    KeyStats *row = stats_of(ledger, key);
     if (!row)
         return;
     count_use(ledger, row, key);
-    if (local && !row->untold && PyList_GET_SIZE(ledger->reads) < READS_MAX && PyBytes_GET_SIZE(key) <= READ_KEY_BYTES_MAX)
-        row->untold = !PyList_Append(ledger->reads, row->key);
+    if (local && !row->unreported && PyList_GET_SIZE(ledger->reads) < READS_MAX && PyBytes_GET_SIZE(key) <= READ_KEY_BYTES_MAX)
+        row->unreported = !PyList_Append(ledger->reads, row->key);
 }
 
-/* Of a container, whoever calls this says afterwards that it has changed. */
+/* Record a write. For a container, the caller must report the change afterwards so that it is measured. */
 static inline void ledger_stored(Ledger *ledger, PyObject *key, PyObject *value)
 {
-    Note *row = note_of(ledger, key);
+    KeyStats *row = stats_of(ledger, key);
     int container = !PyBytes_CheckExact(value);
     if (row)
         count_use(ledger, row, key);
-    else if (!(row = add_note(ledger, key)))
+    else if (!(row = add_stats(ledger, key)))
         return;
     set_size(ledger, row, container ? 0 : string_bytes(key) + string_bytes(value));
     if (row->container)
@@ -231,10 +232,10 @@ static inline void ledger_stored(Ledger *ledger, PyObject *key, PyObject *value)
     row->container = container;
 }
 
-/* A small hash or list is weighed while it is in the processor's cache, as store/weights.py would do it later. */
+/* Measure a small hash or list now, while it is in the CPU cache, as store/weights.py would do later. */
 static void ledger_changed(Ledger *ledger, PyObject *key, PyObject *value)
 {
-    Note *row = value ? note_of(ledger, key) : NULL;
+    KeyStats *row = value ? stats_of(ledger, key) : NULL;
     PyObject *own, *field, *held;
     long long size;
     if (!row || !(PyDict_CheckExact(value) || (PyObject *)Py_TYPE(value) == deque_type) || PyObject_Size(value) > AT_ONCE_MAX) {
@@ -255,25 +256,25 @@ static void ledger_changed(Ledger *ledger, PyObject *key, PyObject *value)
 
 static inline void ledger_forget(Ledger *ledger, PyObject *key)
 {
-    Note *row = note_of(ledger, key);
+    KeyStats *row = stats_of(ledger, key);
     if (!row)
         return;
     if (row->container)
         (void)PySet_Add(ledger->changed, key);
     set_size(ledger, row, 0);
-    remove_note(ledger, row);
+    remove_stats(ledger, row);
 }
 
 /* ---------------------------------------------------------------- the coldest */
 typedef struct {
     uint64_t cold;
-    const Note *row;
-} Drawn;
+    const KeyStats *row;
+} Sample;
 
-/* Of a heap with the coldest on top: only a few of all that are drawn are needed in order. */
-static void sink(Drawn *heap, Py_ssize_t count, Py_ssize_t at)
+/* Sift down in a heap with the coldest key on top. Only a few of the sampled keys are needed in order. */
+static void sift_down(Sample *heap, Py_ssize_t count, Py_ssize_t at)
 {
-    Drawn one = heap[at];
+    Sample one = heap[at];
     for (Py_ssize_t below; (below = 2 * at + 1) < count; at = below) {
         below += below + 1 < count && heap[below + 1].cold > heap[below].cold;
         if (heap[below].cold <= one.cold)
@@ -283,28 +284,28 @@ static void sink(Drawn *heap, Py_ssize_t count, Py_ssize_t at)
     heap[at] = one;
 }
 
-/* So many rows by chance; each once if that is all of them. */
-static void draw_rows(Ledger *ledger, Drawn *drawn, Py_ssize_t count)
+/* Sample `count` rows at random. If that is all of them, take each row once. */
+static void sample_rows(Ledger *ledger, Sample *samples, Py_ssize_t count)
 {
     int all = count == ledger->keys;
     for (int next = 0; count; next++) {
         const Table *table = &ledger->tables[all ? (uint32_t)next : draw(ledger) % TABLES];
         size_t left = all ? table->taken : Py_MIN(table->taken, NEIGHBOURS);
-        for (size_t at = home_of(table, draw(ledger)); left && count; at = behind(table, at))
+        for (size_t at = home_bucket(table, draw(ledger)); left && count; at = next_bucket(table, at))
             if (table->rows[at].key) {
-                drawn[--count].row = &table->rows[at];
+                samples[--count].row = &table->rows[at];
                 left--;
             }
     }
 }
 
-/* The rows of those of these keys that have one; how many. */
-static Py_ssize_t find_rows(Ledger *ledger, Drawn *drawn, PyObject *keys)
+/* Collect the rows of those `keys` that have one, and return their number. */
+static Py_ssize_t find_rows(Ledger *ledger, Sample *samples, PyObject *keys)
 {
     Py_ssize_t count = 0;
     for (Py_ssize_t i = 0; i < PyList_GET_SIZE(keys) && is_string(PyList_GET_ITEM(keys, i)); i++) {
-        drawn[count].row = note_of(ledger, PyList_GET_ITEM(keys, i));
-        count += drawn[count].row != NULL;
+        samples[count].row = stats_of(ledger, PyList_GET_ITEM(keys, i));
+        count += samples[count].row != NULL;
     }
     return count;
 }
@@ -313,36 +314,36 @@ static PyObject *Ledger_coldest(Ledger *self, PyObject *args)
 {
     PyObject *among, *spared, *found;
     Py_ssize_t most, count;
-    Drawn *drawn;
+    Sample *samples;
     if (!PyArg_ParseTuple(args, "OnO!", &among, &most, &PySet_Type, &spared))
         return NULL;
     count = PyList_CheckExact(among) ? PyList_GET_SIZE(among) : Py_MIN(PyLong_AsSsize_t(among), self->keys);
     if (count <= 0)
         return PyErr_Occurred() ? NULL : PyList_New(0);
-    if (!(drawn = PyMem_New(Drawn, count)))
+    if (!(samples = PyMem_New(Sample, count)))
         return PyErr_NoMemory();
     if (PyList_CheckExact(among))
-        count = find_rows(self, drawn, among);
+        count = find_rows(self, samples, among);
     else
-        draw_rows(self, drawn, count);
-    for (Drawn *one = drawn; one < drawn + count; one++)
+        sample_rows(self, samples, count);
+    for (Sample *one = samples; one < samples + count; one++)
         one->cold = (self->by_frequency ? (uint64_t)(COUNT_MAX - count_of(self, one->row)) << 48 : 0) + idle_ms(self, one->row);
     for (Py_ssize_t at = count / 2; at--;)
-        sink(drawn, count, at);
+        sift_down(samples, count, at);
     found = PyErr_Occurred() ? NULL : PyList_New(0);
     while (found && count && PyList_GET_SIZE(found) < most) {
-        Drawn one = drawn[0];
-        drawn[0] = drawn[--count];
-        sink(drawn, count, 0);
-        __builtin_prefetch(drawn[0].row->key);
+        Sample one = samples[0];
+        samples[0] = samples[--count];
+        sift_down(samples, count, 0);
+        __builtin_prefetch(samples[0].row->key);
         if (!PySet_Contains(spared, one.row->key)) {
-            PyObject *made = Py_BuildValue("(LLO)", (long long)one.cold, (long long)one.row->grains * GRAIN, one.row->key);
-            if (!made || PyList_Append(found, made))
+            PyObject *created = Py_BuildValue("(LLO)", (long long)one.cold, (long long)one.row->grains * GRAIN, one.row->key);
+            if (!created || PyList_Append(found, created))
                 Py_CLEAR(found);
-            Py_XDECREF(made);
+            Py_XDECREF(created);
         }
     }
-    PyMem_Free(drawn);
+    PyMem_Free(samples);
     return found;
 }
 
@@ -352,7 +353,7 @@ static PyObject *nothing(void) { return PyErr_Occurred() ? NULL : Py_NewRef(Py_N
 static int is_key_and_more(PyObject *const *args, Py_ssize_t nargs)
 {
     if (nargs != 2)
-        PyErr_SetString(PyExc_TypeError, "a key and one more argument are needed");
+        PyErr_SetString(PyExc_TypeError, "expected a key and one more argument");
     return nargs == 2 && is_string(args[0]);
 }
 
@@ -376,7 +377,7 @@ static PyObject *Ledger_use(Ledger *self, PyObject *const *args, Py_ssize_t narg
 static PyObject *Ledger_resize(Ledger *self, PyObject *const *args, Py_ssize_t nargs)
 {
     long long size = is_key_and_more(args, nargs) ? PyLong_AsLongLong(args[1]) : 0;
-    Note *row = PyErr_Occurred() ? NULL : note_of(self, args[0]);
+    KeyStats *row = PyErr_Occurred() ? NULL : stats_of(self, args[0]);
     if (row)
         set_size(self, row, size);
     return nothing();
@@ -391,7 +392,7 @@ static PyObject *Ledger_forget(Ledger *self, PyObject *key)
 
 static PyObject *Ledger_row(Ledger *self, PyObject *key)
 {
-    const Note *row = is_string(key) ? note_of(self, key) : NULL;
+    const KeyStats *row = is_string(key) ? stats_of(self, key) : NULL;
     if (!row)
         return PyErr_Occurred() ? NULL : Py_BuildValue("(iii)", 0, 0, COUNT_FIRST);
     return Py_BuildValue("(LLi)", (long long)row->grains * GRAIN, idle_ms(self, row), count_of(self, row));
@@ -405,10 +406,10 @@ static PyObject *Ledger_take_reads(Ledger *self, PyObject *Py_UNUSED(none))
         return NULL;
     self->reads = next;
     for (Py_ssize_t i = 0; i < PyList_GET_SIZE(keys); i++) {
-        Note *row = note_of(self, PyList_GET_ITEM(keys, i));
+        KeyStats *row = stats_of(self, PyList_GET_ITEM(keys, i));
         counts[i] = row ? (char)count_of(self, row) : 0;
         if (row)
-            row->untold = 0;
+            row->unreported = 0;
     }
     return Py_BuildValue("(Ny#)", keys, counts, PyList_GET_SIZE(keys));
 }
@@ -421,7 +422,7 @@ static PyObject *Ledger_hear(Ledger *self, PyObject *args)
     if (!PyArg_ParseTuple(args, "O!y#", &PyList_Type, &keys, &counts, &size))
         return NULL;
     for (Py_ssize_t i = 0; i < Py_MIN(size, PyList_GET_SIZE(keys)) && is_string(PyList_GET_ITEM(keys, i)); i++) {
-        Note *row = note_of(self, PyList_GET_ITEM(keys, i));
+        KeyStats *row = stats_of(self, PyList_GET_ITEM(keys, i));
         if (row) {
             row->count = Py_MAX(count_of(self, row), counts[i]);
             row->used_ms = self->now_ms;
@@ -435,7 +436,7 @@ static Py_ssize_t Ledger_length(Ledger *self) { return self->keys; }
 static void Ledger_dealloc(Ledger *self)
 {
     for (Table *table = self->tables; table < self->tables + TABLES; table++) {
-        for (size_t at = 0; at < table->places; at++)
+        for (size_t at = 0; at < table->buckets; at++)
             Py_XDECREF(table->rows[at].key);
         PyMem_Free(table->rows);
     }
@@ -450,7 +451,7 @@ static PyObject *Ledger_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNU
     unsigned long long seed;
     Ledger *self = PyArg_ParseTuple(args, "K", &seed) ? (Ledger *)type->tp_alloc(type, 0) : NULL;
     if (self && (self->changed = PySet_New(NULL)) && (self->reads = PyList_New(0)))
-        self->chance = seed;
+        self->rng_state = seed;
     else
         Py_CLEAR(self);
     return (PyObject *)self;

@@ -1,13 +1,13 @@
-/* Nodes of a stream as Redis has them: raftkv/store/listpack.py and rdb_streams.py are the same in Python. */
+/* Encodes stream nodes as Redis listpacks. raftkv/store/listpack.py and rdb_streams.py do the same in Python. */
 #ifndef RAFTKV_LISTPACKS_H
 #define RAFTKV_LISTPACKS_H
 
 #include "streams.h"
 
 enum {
-    FRAME_BYTES = 7,      /* of a listpack: its length, how many elements, the end */
-    NUMBERS_BYTES = 48,   /* more than all numbers that stand around the words of an entry */
-    ELEMENT_MORE = 10,    /* a string takes at most so much more than its bytes */
+    FRAME_BYTES = 7,      /* a listpack's length, element count and terminator */
+    NUMBERS_BYTES = 48,   /* an upper bound on the integers around an entry's fields */
+    ELEMENT_MORE = 10,    /* the maximum overhead of a string */
     SAME_FIELDS = 2,
     ELEMENTS_UNKNOWN = 0xffff,
 };
@@ -23,8 +23,8 @@ static void put_little(Packing *packing, uint64_t number, int bytes)
         *packing->at++ = (char)number;
 }
 
-/* Behind each element stands how long it is: seven bits a byte, all but the first marked. */
-static void put_back(Packing *packing, Py_ssize_t size)
+/* Write the back length that follows each element: seven bits per byte, with the high bit set on all but the first. */
+static void put_back_length(Packing *packing, Py_ssize_t size)
 {
     int bytes = size < 128 ? 1 : size < 16383 ? 2 : size < 2097151 ? 3 : size < 268435455 ? 4 : 5;
     for (int at = bytes - 1; at >= 0; at--)
@@ -35,7 +35,7 @@ static void put_back(Packing *packing, Py_ssize_t size)
 static void put_integer(Packing *packing, int64_t number)
 {
     const char *start = packing->at;
-    int bytes = integer_bytes(number) - 2; /* without its mark and the length behind it */
+    int bytes = integer_bytes(number) - 2; /* without its encoding byte and back length */
     if (bytes <= 1) {
         if (bytes)
             *packing->at++ = (char)(0xc0 | (number >> 8 & 0x1f));
@@ -44,12 +44,12 @@ static void put_integer(Packing *packing, int64_t number)
         *packing->at++ = (char)(bytes == 8 ? 0xf4 : 0xf1 + bytes - 2);
         put_little(packing, (uint64_t)number, bytes);
     }
-    put_back(packing, packing->at - start);
+    put_back_length(packing, packing->at - start);
 }
 
 static void put_element(Packing *packing, const char *bytes, Py_ssize_t size)
 {
-    const Word word = {bytes, size};
+    const Arg word = {bytes, size};
     const char *start = packing->at;
     int64_t number;
     if (is_integer(&word, &number)) {
@@ -67,10 +67,10 @@ static void put_element(Packing *packing, const char *bytes, Py_ssize_t size)
     }
     memcpy(packing->at, bytes, size);
     packing->at += size;
-    put_back(packing, packing->at - start);
+    put_back_length(packing, packing->at - start);
 }
 
-/* An entry whose words begin at *at; false if they are not what a block has. */
+/* Encode the entry whose fields begin at *at. Return false if the block's data is malformed. */
 static int put_row(Packing *packing, const Block *block, const char *row, const char **at, const char *end)
 {
     int own = (row[ID_BYTES] & 0x80) != 0;
@@ -84,8 +84,8 @@ static int put_row(Packing *packing, const Block *block, const char *row, const 
     if (own)
         put_integer(packing, count / 2);
     for (Py_ssize_t i = 0; i < count; i++) {
-        Word word;
-        if (!read_word(at, end, PY_SSIZE_T_MAX / 16, &word))
+        Arg word;
+        if (!read_arg(at, end, PY_SSIZE_T_MAX / 16, &word))
             return 0;
         put_element(packing, word.at, word.size);
     }
@@ -116,23 +116,23 @@ static PyObject *stream_node(PyObject *Py_UNUSED(module), PyObject *found)
     Block block;
     Packing packing;
     Py_ssize_t live, room, size;
-    PyObject *made;
+    PyObject *created;
     char *start;
     if (!open_block(found, &block)) {
-        PyErr_SetString(PyExc_TypeError, "this is no block of a stream");
+        PyErr_SetString(PyExc_TypeError, "expected a block of a stream");
         return NULL;
     }
     live = (PyByteArray_GET_SIZE(block.rows) - HEAD_BYTES) / ROW_BYTES;
-    /* In a block each word has at least six bytes around it, and here at most ELEMENT_MORE. */
+    /* Each string has at least six bytes of framing in a block, and at most ELEMENT_MORE in a listpack. */
     room = FRAME_BYTES + (live + 1) * NUMBERS_BYTES + 2 * PyByteArray_GET_SIZE(block.data);
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(block.fields); i++)
         room += PyBytes_GET_SIZE(PyTuple_GET_ITEM(block.fields, i)) + ELEMENT_MORE;
-    if (!(made = PyBytes_FromStringAndSize(NULL, room)))
+    if (!(created = PyBytes_FromStringAndSize(NULL, room)))
         return NULL;
-    start = PyBytes_AS_STRING(made);
+    start = PyBytes_AS_STRING(created);
     packing = (Packing){start + FRAME_BYTES - 1, 0};
     if (!put_node(&packing, &block, live)) {
-        Py_DECREF(made);
+        Py_DECREF(created);
         PyErr_SetString(PyExc_ValueError, "a block of a stream is damaged");
         return NULL;
     }
@@ -141,8 +141,8 @@ static PyObject *stream_node(PyObject *Py_UNUSED(module), PyObject *found)
     packing.at = start;
     put_little(&packing, (uint64_t)size, 4);
     put_little(&packing, (uint64_t)Py_MIN(packing.elements, ELEMENTS_UNKNOWN), 2);
-    _PyBytes_Resize(&made, size);
-    return made;
+    _PyBytes_Resize(&created, size);
+    return created;
 }
 
 #endif

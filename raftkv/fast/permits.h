@@ -1,4 +1,4 @@
-/* What a user with limits may certainly do: plain.py says what a permit is. Python judges whatever fails here. */
+/* The fast ACL check for restricted users; plain.py defines a permit. Python checks whatever is not allowed here. */
 #ifndef RAFTKV_PERMITS_H
 #define RAFTKV_PERMITS_H
 
@@ -6,7 +6,7 @@
 
 static PyObject *name_ping;
 
-static inline int has_prefix(const Word *key, PyObject *prefixes)
+static inline int has_prefix(const Arg *key, PyObject *prefixes)
 {
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(prefixes); i++) {
         PyObject *prefix = PyTuple_GET_ITEM(prefixes, i);
@@ -17,7 +17,7 @@ static inline int has_prefix(const Word *key, PyObject *prefixes)
     return 0;
 }
 
-static inline int permits(PyObject *permit, PyObject *name, const Word *words, int count)
+static inline int permits(PyObject *permit, PyObject *name, const Arg *argv, int count)
 {
     PyObject *row;
     long step;
@@ -29,10 +29,10 @@ static inline int permits(PyObject *permit, PyObject *name, const Word *words, i
         !PyTuple_CheckExact(PyTuple_GET_ITEM(row, 1)))
         return 0;
     step = PyLong_AsLongAndOverflow(PyTuple_GET_ITEM(row, 0), &overflow);
-    if (step < 0 || step > WORDS_MAX)
+    if (step < 0 || step > ARGS_MAX)
         return 0;
     for (long i = 1; i < count; i += step ? step : count)
-        if (!has_prefix(&words[i], PyTuple_GET_ITEM(row, 1)))
+        if (!has_prefix(&argv[i], PyTuple_GET_ITEM(row, 1)))
             return 0;
     return 1;
 }

@@ -1,7 +1,7 @@
-"""The functions of :mod:`raftkv.fast` in Python: what they mean, and what runs where nothing could be compiled.
+"""The Python implementation of :mod:`raftkv.fast`. It documents the C functions and runs where they are not built.
 
-A *canonical* command is an array of bulk strings in its shortest spelling, ``*2 $3 GET $1 k`` with line ends between:
-the form that every client library sends, and the only one that gets into the log.
+A *canonical* command is a RESP array of bulk strings in its shortest encoding, such as ``*2 $3 GET $1 k`` with CRLFs
+between the items. Every client library sends this form, and it is the only form that enters the log.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final, Self, TypeAlias
 Buffer: TypeAlias = "bytes | memoryview"
 
 _LINE_BYTES_MAX: Final = 24
-"""A mark, the digits of any number that fits 64 bits, a line end."""
+"""The longest header line: a type marker, the digits of a 64-bit number, and CRLF."""
 _WORD_BYTES_MIN: Final = len(b"$0\r\n\r\n")
 _SHORT: Final = 1024
 _COUNTS: Final = {b"*%d" % count: count for count in range(1, 64)}
@@ -23,10 +23,10 @@ _AT_ONCE_BYTES: Final = 64 * 1024
 
 
 def parse(data: Buffer, at: int, most: int, words_max: int, word_bytes_max: int) -> tuple[list[list[bytes]], int]:
-    """Up to ``most`` whole canonical commands from ``at`` on, and where they end.
+    """Parse up to ``most`` complete canonical commands from offset ``at``. Return them and the end offset.
 
-    It stops at anything else: an incomplete command, an inline one, one of more than ``words_max`` words or with a word
-    of more than ``word_bytes_max`` bytes.
+    Parsing stops at anything else: an incomplete or inline command, a command of more than ``words_max`` arguments, or
+    an argument of more than ``word_bytes_max`` bytes.
     """
     data = bytes(data)
     commands, at = _short_commands(data, at, most, words_max, word_bytes_max)
@@ -49,7 +49,7 @@ def parse(data: Buffer, at: int, most: int, words_max: int, word_bytes_max: int)
 
 
 def _number(data: bytes, at: int, mark: bytes, most: int) -> tuple[int, int]:
-    """The number in a line that begins with ``mark``, and where the line ends; -1 for anything unusual."""
+    """Return the number in a header line that begins with ``mark``, and the line's end. The number is -1 if invalid."""
     end = data.find(b"\r\n", at, at + _LINE_BYTES_MAX)
     digits = data[at + 1 : end]
     if end < 0 or data[at : at + 1] != mark or not digits.isdigit() or (digits[:1] == b"0" and len(digits) > 1):
@@ -61,9 +61,9 @@ def _number(data: bytes, at: int, mark: bytes, most: int) -> tuple[int, int]:
 def _short_commands(
     data: bytes, at: int, most: int, words_max: int, word_bytes_max: int
 ) -> tuple[list[list[bytes]], int]:
-    """The beginning of :func:`parse` at a third of its cost, up to the first word that is long or holds a line end.
+    """Do the first part of :func:`parse` at a third of the cost, up to an argument that is long or contains CRLF.
 
-    The lines are the answer if every length line is that of the line behind it.
+    The data is split at every CRLF. That split is correct if each length line matches the line that follows it.
     """
     commands: list[list[bytes]] = []
     if word_bytes_max < _SHORT:
@@ -89,48 +89,53 @@ READ: Final = 1
 WRITE: Final = 2
 
 Permit: TypeAlias = dict[bytes, tuple[int, tuple[bytes, ...]]]
-"""The commands that a client may send, by name in capitals: how far apart their keys stand (0: only the first argument is
-one), and with what these must begin."""
+"""The commands that a client may certainly run, by upper-case name.
+
+Each maps to the step between its key arguments (0 if only the first argument is a key) and the allowed key prefixes.
+"""
 
 
 def scan(
     _data: Buffer, _word_bytes_max: int, _permit: Permit | None = None
 ) -> tuple[int, int, dict[bytes, int], bytes] | None:
-    """What a pipeline is if it is nothing but commands that :func:`run` knows, whole, canonical and permitted.
+    """Classify a pipeline that consists only of complete, canonical, permitted commands that :func:`run` supports.
 
-    Number of commands, their kind, number by name (in capitals), name of the last. The kind is WRITE if any of them
-    writes, else READ; HERE means that all are PING, which needs no state and may also be a line. None for everything
-    else; this form knows no command, so that all of them take the general way.
+    Return the number of commands, their kind, the count of each upper-case name, and the name of the last command. The
+    kind is WRITE if any command writes, LOCAL if all are PING (which needs no state and may be inline), and otherwise
+    READ.
+
+    Return None for any other pipeline. The Python version always returns None, so every command takes the general path.
     """
     return None
 
 
 def run(_data: Buffer, at: int, _most: int, _proto: int, *_database: Any) -> tuple[int, int, int, int, bytes]:
-    """Do up to ``most`` commands from ``at`` on, as one by one they would be done.
+    """Execute up to ``most`` commands from offset ``at``, with the same effect as the general path.
 
-    ``proto`` is the RESP version of the replies; 0: nobody wants them. Then come the parts of a
-    :class:`~raftkv.store.keyspace.Database`, the time, and how many bytes of replies are enough for one call.
+    ``proto`` is the RESP version of the replies, or 0 to discard them. The remaining arguments are the parts of a
+    :class:`~raftkv.store.keyspace.Database`, the time, and the reply size at which one call stops.
 
-    Returns where it stopped, how many commands it did, by how much the number of keys grew, how many replies were nil,
-    and the replies. It stops before whatever is unusual, which the caller does in the general way before it goes on.
-    This form does nothing: the functions in :mod:`raftkv.commands` are the definition.
+    Return the end offset, the number of commands executed, the change in the number of keys, the number of nil replies,
+    and the replies. Execution stops before a command that needs the general path, which the caller runs before calling
+    again. The Python version executes nothing: the handlers in :mod:`raftkv.commands` define the behaviour.
     """
     return at, 0, 0, 0, b""
 
 
 def run_each(_rows: list[bytes], _proto: int, *_database: Any) -> tuple[list[bytes], int, int]:
-    """:func:`run` for rows that hold one command each.
+    """Execute rows that hold one command each, like :func:`run`.
 
-    Returns the replies to the first rows, by how much the number of keys grew, and how many replies were nil. It stops
-    before a row that holds anything else, or an unusual command.
+    Return the replies to the leading rows, the change in the number of keys, and the number of nil replies. Execution
+    stops before the first row that is not exactly one fast-path command.
     """
     return [], 0, 0
 
 
 def delete_keys(_keys: list[bytes], _proto: int, *_database: Any) -> tuple[int, int]:
-    """Remove keys, up to one that somebody waits for: how far it came, and by how much the number of keys grew.
+    """Delete keys, stopping at one that a client is blocked on. Return how many were processed and the key count
+    change.
 
-    This form does nothing: :meth:`raftkv.store.keyspace.Database.delete` is the definition.
+    The Python version does nothing: :meth:`raftkv.store.keyspace.Database.delete` defines the behaviour.
     """
     return 0, 0
 
@@ -138,13 +143,13 @@ def delete_keys(_keys: list[bytes], _proto: int, *_database: Any) -> tuple[int, 
 def note_strings(
     told: dict[bytes, bool], _number: int, time: int, _replica: bytes, *_store: Any
 ) -> tuple[list[tuple[int, bytes, bytes]], dict[bytes, bool], int]:
-    """Stamp the plain strings among the changed keys of an eventual database, number ``_number``.
+    """Create CRDT operations for the plain strings among the changed keys of eventual database ``_number``.
 
-    ``told`` says of each key whether a value was stored. Then come the time of the newest stamp, the replica, and parts of
-    a :class:`~raftkv.eventual.store.Store`.
+    ``changed`` maps each key to whether a value was stored. The remaining arguments are the time of the newest
+    timestamp, the replica ID, and parts of a :class:`~raftkv.eventual.store.Store`.
 
-    Returns shard, stamp and record of each string, the keys that hold or held anything else, and the time of the newest
-    stamp. This form does nothing: :mod:`raftkv.eventual.capture` is the definition.
+    Return the (shard, timestamp, record) of each string, the keys that need the general path, and the time of the
+    newest timestamp. The Python version does nothing: :mod:`raftkv.eventual.capture` defines the behaviour.
     """
     return [], told, time
 
@@ -153,32 +158,33 @@ def hear_strings(
     _records: list[bytes], at: int, _known: list[dict[bytes, bytes]] | None, _latest: int, _number: int, time: int,
     *_store: Any,
 ) -> tuple[int, list[tuple[int, bytes, bytes]], int, int]:  # fmt: skip
-    """Do what records of :func:`note_strings` say, from ``at`` on, until one is unusual; pass over what was heard of before.
+    """Apply records of :func:`capture_strings` from index ``at`` until one needs the general path. Skip duplicates.
 
-    ``_known``: of what the shards of the sender have heard, to be brought up to date. ``_latest``: later stamps than that
-    are unusual.
+    ``_known`` has the sender's version vectors, which are updated. A timestamp later than ``_latest`` needs the general
+    path.
 
-    Returns where it stopped, shard, stamp and record of what was new, by how much the number of keys grew, and the time of
-    the newest stamp. This form does nothing: :meth:`raftkv.eventual.store.Store.receive` is the definition.
+    Return the index reached, the (shard, timestamp, record) of each new operation, the change in the number of keys,
+    and the time of the newest timestamp. The Python version does nothing: :meth:`raftkv.eventual.store.Store.receive`
+    defines the behaviour.
     """
     return at, [], 0, time
 
 
 def stream_node(_block: tuple[Any, ...]) -> bytes | None:
-    """A block of a stream as a listpack. None of this form: :mod:`raftkv.store.rdb_streams` is the definition."""
+    """Encode a stream block as a listpack. The Python version returns None; see :mod:`raftkv.store.rdb_streams`."""
     return None
 
 
 _RECEIVE_BYTES: Final = 64 * 1024
 
 Lane: TypeAlias = tuple[int, int, bool]
-"""Database, RESP version, and whether writes may go there: what single commands have in common that are done together."""
+"""The key by which unpipelined commands are batched: database, RESP version, and whether writes are allowed."""
 Crowd: TypeAlias = "tuple[Lane, list[Seat], list[bytes], bool, dict[bytes, int]]"
-"""Their lane, the seats of who sent them, the commands, whether they write, and how many have which name."""
+"""Unpipelined commands of one lane: the lane, the clients, the commands, whether they write, and counts by name."""
 
 
 class Seat:
-    """What :func:`take` and :func:`answer` have to know of a client."""
+    """The per-client state that :func:`read_sockets` and :func:`write_replies` use."""
 
     __slots__ = (
         "clear", "commands", "lane", "last_command", "last_interaction", "owner", "permit", "socket", "tls",
@@ -186,27 +192,27 @@ class Seat:
     )  # fmt: skip
 
     owner: Any
-    """Its connection."""
+    """The connection that this state belongs to."""
     lane: Lane | None
-    """Where a single command may go at once, while nothing else is under way. Lanes are compared by identity."""
+    """The batch that the client's next unpipelined command may join, or None. Lanes are compared by identity."""
     permit: Permit | None
-    """None: it may do everything."""
+    """The commands that the client may certainly run, or None if it is unrestricted."""
     commands: int
-    """How many it has sent,"""
+    """The number of commands that the client has sent."""
     last_command: bytes | str | None
-    """which was the last, as the client spelt it (the quick way) or ``CONFIG GET``,"""
+    """The name of the last command: bytes from the fast path, otherwise a full name such as ``CONFIG GET``."""
     last_interaction: float
-    """and when."""
+    """The time of the last command."""
     socket: int
-    """File descriptor, or -1: its transport reads and writes."""
+    """The file descriptor, or -1 if the client's transport does the I/O."""
     tls: Any
-    """None, or its :class:`raftkv.tls.transport.TlsTransport`, which decrypts what is read and encrypts the answers."""
+    """The :class:`raftkv.tls.transport.TlsTransport` that decrypts input and encrypts replies, or None."""
     under_way: bool
-    """A single command was taken, and is not answered."""
+    """Whether an unpipelined command has been read and has no reply yet."""
     waits: bool
-    """Something else has come since then."""
+    """Whether more input has arrived while a command was in flight."""
     clear: bool
-    """The transport has nothing left to write."""
+    """Whether the transport's write buffer is empty."""
 
     def __new__(cls, *_: Any, **__: Any) -> Self:
         seat = super().__new__(cls)
@@ -220,10 +226,11 @@ class Seat:
 def take(
     events: list[tuple[int, int]], seats: dict[int, Seat], _word_bytes_max: int, _now: float, _direct: bool
 ) -> tuple[list[Crowd], list[tuple[int, bytes | None]]]:
-    """Read the sockets of ``events``: first the single commands that :func:`run_each` knows and whose clients have a lane;
-    then all else, as it came: by socket, ``b""`` for nothing now and None for nothing ever again.
+    """Read the sockets in ``events``, and return the batches of unpipelined commands and all other input.
 
-    Not ``direct``: nobody has a lane now. This form knows no command.
+    A command joins a batch if :func:`run_each` supports it, its client has a lane, and ``_direct`` is set. Other input
+    is returned as (socket, data) in arrival order, with ``b""`` for no data yet and None for a closed connection. The
+    Python version builds no batches.
     """
     found: list[tuple[int, bytes | None]] = []
     for socket, _ in events:
@@ -238,10 +245,10 @@ def take(
 
 
 def answer(seats: list[Seat], replies: list[bytes]) -> list[tuple[int, int]]:
-    """Answer the single commands of the first seats.
+    """Send each reply to the client at the same index.
 
-    Returns who has to be looked at, because it did not get all or because it :attr:`~Seat.waits`: its place, and how many
-    bytes were written.
+    Return (index, bytes written) for each client that needs attention, because the write was incomplete or the client
+    has :attr:`~ClientSocket.input_pending`.
     """
     left = []
     for place, (seat, reply) in enumerate(zip(seats, replies, strict=False)):
@@ -252,7 +259,7 @@ def answer(seats: list[Seat], replies: list[bytes]) -> list[tuple[int, int]]:
             with suppress(OSError):
                 sent = os.write(seat.socket, data)
             if seat.tls:
-                if sent < len(data):  # half a record cannot be handed back as plain text
+                if sent < len(data):  # a partial TLS record cannot be handed back as plain text
                     seat.clear = False
                     seat.tls.write_records(data[sent:])
                 sent = len(reply)
@@ -263,10 +270,10 @@ def answer(seats: list[Seat], replies: list[bytes]) -> list[tuple[int, int]]:
 
 # ------------------------------------------------------------------ values
 def patch(strings: dict[bytes, Any], key: bytes, size: int, parts: list[tuple[int, bytes]]) -> int:
-    """Put ``parts`` at their offsets into the string at ``key``, with zero bytes where there was nothing: it has at least
-    ``size`` bytes then, into which all must fit. Its length.
+    """Write ``parts`` at their offsets into the string at ``key``, and return the string's length.
 
-    This form copies the string, the other one only if it has to grow or somebody else holds it.
+    The string is first zero-padded to at least ``size`` bytes, within which all parts must fit. The Python version
+    always copies the string. The C version copies it only if it must grow or has another reference.
     """
     if any(at < 0 or at + len(part) > size for at, part in parts):
         raise ValueError("a part does not fit")
@@ -283,7 +290,7 @@ _64_BITS: Final = (1 << 64) - 1
 
 
 def murmur(data: bytes, seed: int) -> int:
-    """MurmurHash64A, by Austin Appleby, who gave it to the public domain."""
+    """Compute MurmurHash64A, by Austin Appleby (public domain)."""
     hashed = seed ^ len(data) * _FACTOR & _64_BITS
     whole = len(data) & ~7
     for (read,) in struct.iter_unpack("<Q", data[:whole]):
@@ -296,8 +303,10 @@ def murmur(data: bytes, seed: int) -> int:
 
 
 def locate(runs: bytes | bytearray, start: int, register: int) -> tuple[int, int, int]:
-    """Which run of a sparse HyperLogLog (:mod:`raftkv.store.hyperloglog`) holds a register: where the run before it
-    begins, or ``start``; where it begins itself, -1 if there is none; its first register.
+    """Find the run of a sparse HyperLogLog (:mod:`raftkv.store.hyperloglog`) that holds ``register``.
+
+    Return the offset of the previous run (or ``start``), the offset of the run (-1 if there is none), and its first
+    register.
     """
     before = at = start
     first, end = 0, len(runs)

@@ -1,10 +1,11 @@
 """The keys of a database in order of (deadline, key), in Python.
 
-The index is exact: a deadline that is changed or removed leaves at once. A heap would keep such items until they are
+The index is exact: a deadline that is changed or removed leaves it at once. A heap would keep such items until they are
 due or the heap is rebuilt, and either can take seconds. That work could not be spread over log entries, because
 replicas differ in their stale items: a snapshot has none.
 
-Items stand in sorted blocks. Where the blocks are cut depends on the past, and only :meth:`ExpiryIndex.key_at` shows it.
+Items are stored in sorted blocks. The block boundaries depend on the history, which only :meth:`ExpiryIndex.key_at`
+reveals.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ class ExpiryIndex:
     def __init__(self) -> None:
         self._blocks: list[list[tuple[int, bytes]]] = []
         self._bounds: list[tuple[int, bytes]] = []
-        """One between each two blocks: no item before it is greater, and all items after it are."""
+        """A separator between each pair of blocks: no item before it is greater, and all items after it are greater."""
         self._size = 0
 
     def __len__(self) -> int:
@@ -62,16 +63,16 @@ class ExpiryIndex:
                     del self._bounds[max(number - 1, 0)]
 
     def first_ms(self) -> int | None:
-        """The earliest deadline; None if the index is empty."""
+        """Return the earliest deadline, or None if the index is empty."""
         return self._blocks[0][0][0] if self._blocks else None
 
     def due(self, now_ms: int, limit: int, /) -> list[bytes]:
-        """The first keys whose deadline is not after ``now_ms``, at most ``limit``. They stay in the index."""
+        """Return the first ``limit`` keys whose deadline is not after ``now_ms``. They stay in the index."""
         items = islice(chain.from_iterable(self._blocks), limit)
         return [key for _, key in takewhile(lambda item: item[0] <= now_ms, items)]
 
     def key_at(self, share: float, /) -> bytes:
-        """The key at roughly that share (0 <= share < 1) of the order, for sampling. Raises IndexError if empty."""
+        """Return the key at roughly the fraction ``share`` (0 <= share < 1) of the order. Raise IndexError if empty."""
         number, rest = divmod(share * len(self._blocks), 1)
         block = self._blocks[int(number)]
         return block[int(rest * len(block))][1]

@@ -1,9 +1,9 @@
-"""What a node notes of each key while memory is limited: its size, when it was used, and how often. In Python.
+"""Tracks each key's size, last access (LRU) and access frequency (LFU) while memory is limited, in Python.
 
-None of it is replicated, and nothing that a log entry does may depend on it.
+This data is not replicated, and the effect of a log entry must never depend on it.
 
-How often is a logarithmic counter, as in Redis: it begins at 5, a use raises it with a chance of one in
-``(count - 5) * log_factor + 1``, and each ``decay_ms`` lowers it by one.
+The frequency is a logarithmic counter, as in Redis: it starts at 5, an access increments it with a probability of one
+in ``(count - 5) * log_factor + 1``, and it is decremented every ``decay_ms``.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from sys import getsizeof
 from typing import Final
 
 GRAIN: Final = 16
-"""Allocators give multiples of it."""
+"""The allocation granularity, in bytes."""
 POOLED_MAX: Final = 512
-"""What is larger comes from ``malloc``, which puts a word before it."""
+"""The largest pooled allocation. Larger ones come from ``malloc``, which adds an 8-byte header."""
 COUNT_FIRST: Final = 5
 COUNT_MAX: Final = 255
 READS_MAX: Final = 2048
-"""Keys whose reads wait to be told to other nodes; of further ones only this node knows,"""
+"""The maximum number of locally read keys that are queued for reporting to other nodes."""
 READ_KEY_BYTES_MAX: Final = 1024
-"""and so of longer ones."""
+"""Reads of longer keys are not reported to other nodes."""
 _EMPTY: Final = getsizeof(b"")
 
 
 def weigh(strings: Iterable[bytes]) -> int:
-    """The memory that these take. Python has those of one byte and of none anyway."""
+    """Return the memory that the strings use. Strings of up to one byte are shared by Python and count as 0."""
     asked = (size + _EMPTY for size in map(len, strings) if size > 1)
     return sum((size + 8 * (size > POOLED_MAX) + GRAIN - 1) & -GRAIN for size in asked)
 
@@ -44,13 +44,13 @@ class _Note:
 
 
 class Ledger:
-    """Of one database."""
+    """The sizes and the LRU/LFU statistics of the keys of one database."""
 
     def __init__(self, seed: int) -> None:
         self.total = 0
-        """The sizes of all keys."""
+        """The total size of all keys."""
         self.changed: set[bytes] = set()
-        """Keys that have to be weighed (:meth:`resize`), and containers that are gone. Its owner empties it."""
+        """Keys that must be measured (:meth:`resize`), and containers that were removed. The owner empties the set."""
         self.now_ms = self.log_factor = self.decay_ms = 0
         self.by_frequency = False
         self._rows: dict[bytes, _Note] = {}
@@ -62,9 +62,9 @@ class Ledger:
     def __len__(self) -> int:
         return len(self._keys)
 
-    # ------------------------------------------------------------ what commands do
+    # ------------------------------------------------------------ updates from commands
     def stored(self, key: bytes, value: object, /) -> None:
-        """A key has got a value. A string is weighed at once; anything else has size 0, and is :attr:`changed`."""
+        """Record a write. A string is measured at once. Any other value gets size 0 and is added to :attr:`changed`."""
         row = self._rows.get(key)
         if row is None:
             row = self._rows[key] = _Note(len(self._keys), self.now_ms)
@@ -78,7 +78,10 @@ class Ledger:
         row.container = type(value) is not bytes
 
     def use(self, key: bytes, local: bool, /) -> None:
-        """A command works on a key; ``local``: on no other node. The same object again is the same command again."""
+        """Record an access. ``local`` means that the command runs on no other node.
+
+        Consecutive accesses with the same key object belong to one command and count once.
+        """
         row = self._rows.get(key)
         if row is None:
             return
@@ -92,14 +95,14 @@ class Ledger:
             self._reads[key] = None
 
     def resize(self, key: bytes, size: int, /) -> None:
-        """A key was weighed, with its value."""
+        """Set the measured size of a key and its value."""
         row = self._rows.get(key)
         if row is not None:
             self.total += (size & -GRAIN) - row.size
             row.size = size & -GRAIN
 
     def forget(self, key: bytes, /) -> None:
-        """A key is gone."""
+        """Stop tracking a removed key."""
         row = self._rows.pop(key, None)
         if row is None:
             return
@@ -111,20 +114,21 @@ class Ledger:
             self._keys[row.place] = last
             self._rows[last].place = row.place
 
-    # ------------------------------------------------------------ what is known
+    # ------------------------------------------------------------ queries
     def _count(self, row: _Note) -> int:
         periods = self.now_ms // self.decay_ms - row.used_ms // self.decay_ms if self.decay_ms else 0
         return max(row.count - max(periods, 0), 0)
 
     def row(self, key: bytes, /) -> tuple[int, int, int]:
-        """Size, milliseconds since the last use, counter. A key that is not known counts as new."""
+        """Return a key's size, idle time in milliseconds and LFU counter. An unknown key counts as new."""
         row = self._rows.get(key)
         return (0, 0, COUNT_FIRST) if row is None else (row.size, max(self.now_ms - row.used_ms, 0), self._count(row))
 
     def coldest(self, among: int | list[bytes], most: int, spared: set[bytes], /) -> list[tuple[int, int, bytes]]:
-        """How cold, size and name of the ``most`` least used keys that are not ``spared``, the coldest first.
+        """Return (coldness, size, key) of the ``most`` least used keys that are not in ``spared``, coldest first.
 
-        ``among`` these keys, or among so many that are drawn by chance, some maybe twice; all, if there are no more.
+        ``among`` is a list of candidates, or a number of keys to sample with replacement. All keys are candidates if
+        there are no more than that number.
         """
         if isinstance(among, int):
             among = self._keys if among >= len(self._keys) else self._rng.choices(self._keys, k=among)
@@ -137,12 +141,12 @@ class Ledger:
 
     # ------------------------------------------------------------ other nodes
     def take_reads(self) -> tuple[list[bytes], bytes]:
-        """Keys that were used only here since the last call, and their counters."""
+        """Return the keys that were accessed only on this node since the last call, and their LFU counters."""
         keys, self._reads = list(self._reads), {}
         return keys, bytes(self._count(self._rows[key]) if key in self._rows else 0 for key in keys)
 
     def hear(self, keys: list[bytes], counts: bytes, /) -> None:
-        """What :meth:`take_reads` has answered elsewhere: these were used just now, and the higher counter holds."""
+        """Merge another node's :meth:`take_reads`: mark the keys as just accessed, and keep the higher counter."""
         for key, count in zip(keys, counts, strict=False):
             row = self._rows.get(key)
             if row is not None:

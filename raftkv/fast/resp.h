@@ -1,4 +1,4 @@
-/* Commands and replies as bytes: reading the one, writing the other. Nothing here knows what a command means. */
+/* Parses RESP commands and encodes RESP replies. Nothing here depends on what a command means. */
 #ifndef RAFTKV_RESP_H
 #define RAFTKV_RESP_H
 
@@ -9,15 +9,15 @@
 typedef struct {
     const char *at;
     Py_ssize_t size;
-} Word;
+} Arg;
 
-/* The number in "<mark><digits>\r\n" at *at, which then stands behind it. -1, and *at as it was, for all that is not
- * the shortest spelling of a number up to `most`, or not all here. */
+/* Parse "<mark><digits>\r\n" at *at and advance *at past it. Return -1, leaving *at unchanged, if the line is
+ * incomplete or is not a canonical number up to `most`. */
 static inline Py_ssize_t read_number(const char **at, const char *end, char mark, Py_ssize_t most)
 {
     const char *p = *at;
     Py_ssize_t number = 0;
-    most = Py_MIN(most, PY_SSIZE_T_MAX / 16); /* one more digit, or a line end behind it, must not overflow */
+    most = Py_MIN(most, PY_SSIZE_T_MAX / 16); /* one more digit, or the CRLF after it, must not overflow */
     if (end - p < 4 || p[0] != mark || p[1] < '0' || p[1] > '9' || (p[1] == '0' && p[2] != '\r'))
         return -1;
     for (p++; p < end && *p >= '0' && *p <= '9'; p++) {
@@ -31,8 +31,8 @@ static inline Py_ssize_t read_number(const char **at, const char *end, char mark
     return number;
 }
 
-/* The argument at *at, as read_number; false for what is unusual or not all here. */
-static inline int read_word(const char **at, const char *end, Py_ssize_t most, Word *word)
+/* Parse the bulk string at *at and advance *at. Return false if it is incomplete, too long or not canonical. */
+static inline int read_arg(const char **at, const char *end, Py_ssize_t most, Arg *word)
 {
     const char *p = *at;
     Py_ssize_t size = read_number(&p, end, '$', most);
@@ -44,22 +44,22 @@ static inline int read_word(const char **at, const char *end, Py_ssize_t most, W
     return 1;
 }
 
-/* Replies. They begin on the stack and move to the heap when they outgrow it. No reply is begun beyond `room`, and
- * none may be longer than that, so that twice `room` is the most that a client can make this allocate. */
+/* The reply buffer starts on the stack and moves to the heap when it grows. No reply starts beyond `room` or is longer
+ * than `room`, so a client can make it allocate at most twice `room`. */
 enum {
     REPLIES_SMALL = 2048,
     ROOM_MAX = 1 << 30,
-    LINE_MAX_BYTES = 24, /* a mark, the digits of any number that fits 64 bits, a line end */
+    LINE_MAX_BYTES = 24, /* a type marker, the digits of a 64-bit number, and CRLF */
 };
 
 typedef struct {
     char *bytes;
     Py_ssize_t size, capacity, room;
-    int proto; /* 2 or 3; 0: nobody wants the replies */
+    int proto; /* 2 or 3; 0 discards the replies */
     char small[REPLIES_SMALL];
 } Replies;
 
-static inline void replies_begin(Replies *replies, int proto, Py_ssize_t room)
+static inline void replies_init(Replies *replies, int proto, Py_ssize_t room)
 {
     replies->bytes = replies->small;
     replies->size = 0;
@@ -93,7 +93,7 @@ static inline int replies_reserve(Replies *replies, Py_ssize_t more)
     return 1;
 }
 
-/* Where to write `more` bytes; NULL when they are too many, which the caller takes for "unusual". */
+/* Extend the buffer by `more` bytes and return where to write them. NULL if they do not fit: the caller falls back. */
 static inline char *replies_extend(Replies *replies, Py_ssize_t more)
 {
     if (more > replies->room || replies->size + more > 2 * replies->room || !replies_reserve(replies, more))
@@ -113,7 +113,7 @@ static inline int put_text(Replies *replies, const char *text, Py_ssize_t size)
     return to != NULL;
 }
 
-/* "<mark><number>\r\n" into `line`; its length */
+/* Write "<mark><number>\r\n" into `line` and return its length. */
 static inline int write_number(char *line, char mark, long long number)
 {
     char digits[20];
@@ -163,14 +163,14 @@ static inline int put_nil(Replies *replies)
     return replies->proto == 3 ? put_text(replies, "_\r\n", 3) : put_text(replies, "$-1\r\n", 5);
 }
 
-/* A score, as raftkv/protocol/encoder.py writes a float. */
+/* Write a score as raftkv/protocol/encoder.py encodes a float. */
 static int put_score(Replies *replies, double score)
 {
     char whole[LINE_MAX_BYTES], *text = whole + 1;
     int resp3 = replies->proto == 3, done = 0;
     if (!replies->proto)
         return 1;
-    /* Nearly all are whole, and up to here read the same in both protocols. There is -0, too: not here. */
+    /* Most scores are integers, which look the same in both protocols in this range. Zero is excluded because of -0. */
     if (score != 0 && score > -1e15 && score < 1e15 && score == (double)(long long)score)
         whole[write_number(whole, ' ', (long long)score) - 2] = 0;
     else

@@ -1,5 +1,5 @@
-/* Many sockets at once: what clients have sent, and the answers. Single commands, which is what most clients send, so get
- * from the kernel to the dicts and back without an object that only passes them on. */
+/* Batched socket I/O for many clients. Unpipelined commands, which most clients send, go from the kernel to the
+ * database and back without intermediate Python objects. */
 #ifndef RAFTKV_SOCKETS_H
 #define RAFTKV_SOCKETS_H
 
@@ -10,112 +10,112 @@
 #include <sys/socket.h>
 
 enum {
-    ARENA_BYTES = 256 * 1024, /* received before objects are made of it */
-    RECEIVE_MIN = 16 * 1024,  /* no socket is read with less room than that */
-    CROWDS_MAX = 8,
+    ARENA_BYTES = 256 * 1024, /* bytes received before they are turned into objects */
+    RECEIVE_MIN = 16 * 1024,  /* the least free space with which a socket is read */
+    BATCHES_MAX = 8,
 };
 
-/* ---------------------------------------------------------------- seats */
+/* ---------------------------------------------------------------- client state */
 typedef struct {
     PyObject_HEAD
     PyObject *owner, *lane, *permit, *last_command, *tls;
     long long commands;
     double last_interaction;
     int socket;
-    char under_way, waits, clear;
-} Seat;
+    char in_flight, input_pending, drained;
+} ClientSocket;
 
-static PyObject *seat_new(PyTypeObject *type, PyObject *Py_UNUSED(args), PyObject *Py_UNUSED(kwds))
+static PyObject *client_new(PyTypeObject *type, PyObject *Py_UNUSED(args), PyObject *Py_UNUSED(kwds))
 {
-    Seat *seat = (Seat *)type->tp_alloc(type, 0);
-    if (seat) {
-        seat->socket = -1;
-        seat->clear = 1;
+    ClientSocket *client = (ClientSocket *)type->tp_alloc(type, 0);
+    if (client) {
+        client->socket = -1;
+        client->drained = 1;
     }
-    return (PyObject *)seat;
+    return (PyObject *)client;
 }
 
-static int seat_traverse(Seat *seat, visitproc visit, void *arg)
+static int client_traverse(ClientSocket *client, visitproc visit, void *arg)
 {
-    Py_VISIT(seat->owner);
-    Py_VISIT(seat->lane);
-    Py_VISIT(seat->permit);
-    Py_VISIT(seat->tls);
-    Py_VISIT(seat->last_command);
+    Py_VISIT(client->owner);
+    Py_VISIT(client->lane);
+    Py_VISIT(client->permit);
+    Py_VISIT(client->tls);
+    Py_VISIT(client->last_command);
     return 0;
 }
 
-static int seat_clear(Seat *seat)
+static int client_clear(ClientSocket *client)
 {
-    Py_CLEAR(seat->owner);
-    Py_CLEAR(seat->lane);
-    Py_CLEAR(seat->permit);
-    Py_CLEAR(seat->tls);
-    Py_CLEAR(seat->last_command);
+    Py_CLEAR(client->owner);
+    Py_CLEAR(client->lane);
+    Py_CLEAR(client->permit);
+    Py_CLEAR(client->tls);
+    Py_CLEAR(client->last_command);
     return 0;
 }
 
-static void seat_dealloc(Seat *seat)
+static void client_dealloc(ClientSocket *client)
 {
-    PyObject_GC_UnTrack(seat);
-    seat_clear(seat);
-    Py_TYPE(seat)->tp_free((PyObject *)seat);
+    PyObject_GC_UnTrack(client);
+    client_clear(client);
+    Py_TYPE(client)->tp_free((PyObject *)client);
 }
 
-static PyMemberDef SEAT_MEMBERS[] = {
-    {"owner", T_OBJECT, offsetof(Seat, owner), 0, NULL},
-    {"lane", T_OBJECT, offsetof(Seat, lane), 0, NULL},
-    {"permit", T_OBJECT, offsetof(Seat, permit), 0, NULL},
-    {"last_command", T_OBJECT, offsetof(Seat, last_command), 0, NULL},
-    {"tls", T_OBJECT, offsetof(Seat, tls), 0, NULL},
-    {"commands", T_LONGLONG, offsetof(Seat, commands), 0, NULL},
-    {"last_interaction", T_DOUBLE, offsetof(Seat, last_interaction), 0, NULL},
-    {"socket", T_INT, offsetof(Seat, socket), 0, NULL},
-    {"under_way", T_BOOL, offsetof(Seat, under_way), 0, NULL},
-    {"waits", T_BOOL, offsetof(Seat, waits), 0, NULL},
-    {"clear", T_BOOL, offsetof(Seat, clear), 0, NULL},
+static PyMemberDef CLIENT_MEMBERS[] = {
+    {"owner", T_OBJECT, offsetof(ClientSocket, owner), 0, NULL},
+    {"lane", T_OBJECT, offsetof(ClientSocket, lane), 0, NULL},
+    {"permit", T_OBJECT, offsetof(ClientSocket, permit), 0, NULL},
+    {"last_command", T_OBJECT, offsetof(ClientSocket, last_command), 0, NULL},
+    {"tls", T_OBJECT, offsetof(ClientSocket, tls), 0, NULL},
+    {"commands", T_LONGLONG, offsetof(ClientSocket, commands), 0, NULL},
+    {"last_interaction", T_DOUBLE, offsetof(ClientSocket, last_interaction), 0, NULL},
+    {"socket", T_INT, offsetof(ClientSocket, socket), 0, NULL},
+    {"under_way", T_BOOL, offsetof(ClientSocket, in_flight), 0, NULL},
+    {"waits", T_BOOL, offsetof(ClientSocket, input_pending), 0, NULL},
+    {"clear", T_BOOL, offsetof(ClientSocket, drained), 0, NULL},
     {NULL, 0, 0, 0, NULL},
 };
 
-static PyTypeObject SeatType = {
+static PyTypeObject ClientSocketType = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftkv.fast._fast.Seat",
-    .tp_basicsize = sizeof(Seat),
+    .tp_basicsize = sizeof(ClientSocket),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_HAVE_GC,
-    .tp_new = seat_new,
-    .tp_traverse = (traverseproc)seat_traverse,
-    .tp_clear = (inquiry)seat_clear,
-    .tp_dealloc = (destructor)seat_dealloc,
-    .tp_members = SEAT_MEMBERS,
+    .tp_new = client_new,
+    .tp_traverse = (traverseproc)client_traverse,
+    .tp_clear = (inquiry)client_clear,
+    .tp_dealloc = (destructor)client_dealloc,
+    .tp_members = CLIENT_MEMBERS,
 };
 
 /* ---------------------------------------------------------------- TLS */
 static PyObject *name_decrypt, *name_encrypt;
 
-static int has_tls(const Seat *seat)
+static int has_tls(const ClientSocket *client)
 {
-    return seat->tls && seat->tls != Py_None;
+    return client->tls && client->tls != Py_None;
 }
 
-/* What `decrypt` or `encrypt` makes of the data. */
-static PyObject *ciphered(const Seat *seat, PyObject *method, PyObject *data)
+/* Call the TLS transport's `decrypt` or `encrypt` method on the data. */
+static PyObject *apply_cipher(const ClientSocket *client, PyObject *method, PyObject *data)
 {
-    PyObject *made = PyObject_CallMethodOneArg(seat->tls, method, data);
-    if (made && !PyBytes_CheckExact(made)) {
-        Py_CLEAR(made);
-        PyErr_SetString(PyExc_TypeError, "a cipher gives bytes");
+    PyObject *created = PyObject_CallMethodOneArg(client->tls, method, data);
+    if (created && !PyBytes_CheckExact(created)) {
+        Py_CLEAR(created);
+        PyErr_SetString(PyExc_TypeError, "the cipher must return bytes");
     }
-    return made;
+    return created;
 }
 
-/* The records for each reply that can leave at once by TLS, else None. All are made before the first is sent: between two
- * system calls, the cipher would find the processor's caches cold. */
-static PyObject *records_of(PyObject *seats, PyObject *replies)
+/* Return the TLS records of each reply that can be sent at once, and None for the others. All are encrypted before the
+ * first is sent, because the cipher would find the CPU caches cold between two system calls. */
+static PyObject *records_of(PyObject *clients, PyObject *replies)
 {
     PyObject *all = PyList_New(0);
-    for (Py_ssize_t i = 0; all && i < PyList_GET_SIZE(replies) && i < PyList_GET_SIZE(seats); i++) {
-        Seat *seat = (Seat *)PyList_GET_ITEM(seats, i);
-        int wanted = PyObject_TypeCheck(seat, &SeatType) && has_tls(seat) && seat->socket >= 0 && seat->clear;
-        PyObject *one = wanted ? ciphered(seat, name_encrypt, PyList_GET_ITEM(replies, i)) : Py_NewRef(Py_None);
+    for (Py_ssize_t i = 0; all && i < PyList_GET_SIZE(replies) && i < PyList_GET_SIZE(clients); i++) {
+        ClientSocket *client = (ClientSocket *)PyList_GET_ITEM(clients, i);
+        int wanted = PyObject_TypeCheck(client, &ClientSocketType) && has_tls(client) && client->socket >= 0 && client->drained;
+        PyObject *one = wanted ? apply_cipher(client, name_encrypt, PyList_GET_ITEM(replies, i)) : Py_NewRef(Py_None);
         if (!one || PyList_Append(all, one))
             Py_CLEAR(all);
         Py_XDECREF(one);
@@ -123,18 +123,18 @@ static PyObject *records_of(PyObject *seats, PyObject *replies)
     return all;
 }
 
-/* What the socket does not take goes to the transport: half a record cannot be handed back as plain text. */
-static int send_records(Seat *seat, PyObject *records)
+/* Send TLS records. The unsent rest goes to the transport, as a partial record cannot be handed back as plain text. */
+static int send_records(ClientSocket *client, PyObject *records)
 {
     const char *data = PyBytes_AS_STRING(records);
-    Py_ssize_t size = PyBytes_GET_SIZE(records), sent = send(seat->socket, data, size, MSG_DONTWAIT | MSG_NOSIGNAL);
+    Py_ssize_t size = PyBytes_GET_SIZE(records), sent = send(client->socket, data, size, MSG_DONTWAIT | MSG_NOSIGNAL);
     PyObject *rest, *done;
     if (sent == size)
         return 1;
     sent = Py_MAX(sent, 0);
-    seat->clear = 0;
+    client->drained = 0;
     rest = PyBytes_FromStringAndSize(data + sent, size - sent);
-    done = rest ? PyObject_CallMethod(seat->tls, "write_records", "O", rest) : NULL;
+    done = rest ? PyObject_CallMethod(client->tls, "write_records", "O", rest) : NULL;
     Py_XDECREF(rest);
     Py_XDECREF(done);
     return done != NULL;
@@ -143,10 +143,10 @@ static int send_records(Seat *seat, PyObject *records)
 /* ---------------------------------------------------------------- receive */
 typedef struct {
     int socket;
-    Py_ssize_t size; /* 0 if there is nothing now, -1 at the end of the connection */
+    Py_ssize_t size; /* 0 if no data is available, -1 if the connection is closed */
 } Arrival;
 
-/* Read sockets from `at` on, as long as there is room. Needs no object, so that other threads may run. */
+/* Read sockets from index `at` while the arena has space. Touches no Python object, so it runs without the GIL. */
 static Py_ssize_t receive(Arrival *arrivals, Py_ssize_t at, Py_ssize_t count, char *arena)
 {
     Py_ssize_t used = 0;
@@ -159,106 +159,106 @@ static Py_ssize_t receive(Arrival *arrivals, Py_ssize_t at, Py_ssize_t count, ch
     return at;
 }
 
-/* Clients in the same lane that have each sent one command, all of which read, or some of which write. */
+/* Clients of one lane that have each sent one command. Reads and writes go into separate batches. */
 typedef struct {
-    PyObject *lane, *seats, *rows;
+    PyObject *lane, *clients, *rows;
     int writes, counts[COUNT];
-} Crowd;
+} CommandBatch;
 
 typedef struct {
     PyObject *clients, *others;
-    Py_ssize_t word_bytes_max;
-    int direct, crowded;
-    Crowd crowds[CROWDS_MAX];
-} Sorting;
+    Py_ssize_t arg_bytes_max;
+    int direct, batch_count;
+    CommandBatch batches[BATCHES_MAX];
+} Classifier;
 
-static Crowd *crowd_of(Sorting *all, PyObject *lane, int writes)
+static CommandBatch *batch_for_lane(Classifier *all, PyObject *lane, int writes)
 {
-    Crowd *one = all->crowds;
-    for (; one < all->crowds + all->crowded; one++)
+    CommandBatch *one = all->batches;
+    for (; one < all->batches + all->batch_count; one++)
         if (one->lane == lane && one->writes == writes)
             return one;
-    if (all->crowded == CROWDS_MAX)
+    if (all->batch_count == BATCHES_MAX)
         return NULL;
     memset(one, 0, sizeof *one);
     one->writes = writes;
-    one->seats = PyList_New(0);
+    one->clients = PyList_New(0);
     one->rows = PyList_New(0);
     one->lane = Py_NewRef(lane);
-    all->crowded++;
-    return one->seats && one->rows ? one : NULL;
+    all->batch_count++;
+    return one->clients && one->rows ? one : NULL;
 }
 
-/* Whether a client may have this command done without a look at anything else. */
-static Crowd *way_of(Sorting *all, const Seat *seat, const char *data, Py_ssize_t size, const Command **command)
+/* Return the batch that the client's input joins, or NULL if it is not one fast-path command that may run at once. */
+static CommandBatch *batch_for_input(Classifier *all, const ClientSocket *client, const char *data, Py_ssize_t size, const Command **command)
 {
-    Word words[WORDS_MAX];
+    Arg argv[ARGS_MAX];
     int given, writes;
     const char *at = data;
-    if (!all->direct || !seat->lane || !PyTuple_CheckExact(seat->lane) || seat->under_way)
+    if (!all->direct || !client->lane || !PyTuple_CheckExact(client->lane) || client->in_flight)
         return NULL;
-    *command = read_command(&at, data + size, all->word_bytes_max, words, &given);
-    if (!*command || at != data + size || !permits(seat->permit, names[*command - COMMANDS], words, given))
+    *command = read_command(&at, data + size, all->arg_bytes_max, argv, &given);
+    if (!*command || at != data + size || !permits(client->permit, names[*command - COMMANDS], argv, given))
         return NULL;
     writes = (*command)->writes != 0;
-    /* (database, RESP version, whether writes may go there) */
-    if (PyTuple_GET_SIZE(seat->lane) != 3 || (writes && PyTuple_GET_ITEM(seat->lane, 2) != Py_True))
+    /* (database, RESP version, whether writes are allowed) */
+    if (PyTuple_GET_SIZE(client->lane) != 3 || (writes && PyTuple_GET_ITEM(client->lane, 2) != Py_True))
         return NULL;
-    return crowd_of(all, seat->lane, writes);
+    return batch_for_lane(all, client->lane, writes);
 }
 
-static int sort_arrival(Sorting *all, const Arrival *arrival, const char *data, double now)
+static int classify_arrival(Classifier *all, const Arrival *arrival, const char *data, double now)
 {
-    PyObject *socket = PyLong_FromLong(arrival->socket), *made = NULL, *pair = NULL;
-    Seat *seat = socket ? (Seat *)Py_XNewRef(PyDict_GetItemWithError(all->clients, socket)) : NULL;
+    PyObject *socket = PyLong_FromLong(arrival->socket), *created = NULL, *pair = NULL;
+    ClientSocket *client = socket ? (ClientSocket *)Py_XNewRef(PyDict_GetItemWithError(all->clients, socket)) : NULL;
     const Command *command = NULL;
-    Crowd *crowd = NULL;
+    CommandBatch *batch = NULL;
     int sorted = 0;
-    made = arrival->size < 0 ? Py_NewRef(Py_None) : PyBytes_FromStringAndSize(data, arrival->size);
-    if (made && seat && PyObject_TypeCheck(seat, &SeatType) && arrival->size > 0) {
-        if (has_tls(seat))
-            Py_SETREF(made, ciphered(seat, name_decrypt, made));
-        if (made && PyBytes_GET_SIZE(made))
-            crowd = way_of(all, seat, PyBytes_AS_STRING(made), PyBytes_GET_SIZE(made), &command);
+    created = arrival->size < 0 ? Py_NewRef(Py_None) : PyBytes_FromStringAndSize(data, arrival->size);
+    if (created && client && PyObject_TypeCheck(client, &ClientSocketType) && arrival->size > 0) {
+        if (has_tls(client))
+            Py_SETREF(created, apply_cipher(client, name_decrypt, created));
+        if (created && PyBytes_GET_SIZE(created))
+            batch = batch_for_input(all, client, PyBytes_AS_STRING(created), PyBytes_GET_SIZE(created), &command);
     }
-    if (made && crowd) {
-        sorted = !PyList_Append(crowd->seats, (PyObject *)seat) && !PyList_Append(crowd->rows, made);
-        crowd->counts[command - COMMANDS]++;
-        seat->under_way = 1;
-        seat->commands++;
-        seat->last_interaction = now;
-        Py_XSETREF(seat->last_command, Py_NewRef(names[command - COMMANDS]));
-    } else if (made && socket && !PyErr_Occurred()) {
-        pair = PyTuple_Pack(2, socket, made);
+    if (created && batch) {
+        sorted = !PyList_Append(batch->clients, (PyObject *)client) && !PyList_Append(batch->rows, created);
+        batch->counts[command - COMMANDS]++;
+        client->in_flight = 1;
+        client->commands++;
+        client->last_interaction = now;
+        Py_XSETREF(client->last_command, Py_NewRef(names[command - COMMANDS]));
+    } else if (created && socket && !PyErr_Occurred()) {
+        pair = PyTuple_Pack(2, socket, created);
         sorted = pair && !PyList_Append(all->others, pair);
     }
     Py_XDECREF(pair);
-    Py_XDECREF(made);
-    Py_XDECREF(seat);
+    Py_XDECREF(created);
+    Py_XDECREF(client);
     Py_XDECREF(socket);
     return sorted;
 }
 
-static PyObject *crowd_object(const Crowd *one)
+static PyObject *batch_object(const CommandBatch *one)
 {
     PyObject *counts = tally(one->counts);
-    return counts ? Py_BuildValue("(OOOON)", one->lane, one->seats, one->rows, one->writes ? Py_True : Py_False, counts)
+    return counts ? Py_BuildValue("(OOOON)", one->lane, one->clients, one->rows, one->writes ? Py_True : Py_False, counts)
                   : NULL;
 }
 
-static PyObject *sorted_object(Sorting *all)
+static PyObject *classifier_result(Classifier *all)
 {
-    PyObject *crowds = PyList_New(0);
-    for (int i = 0; crowds && i < all->crowded; i++) {
-        PyObject *one = crowd_object(&all->crowds[i]);
-        if (!one || PyList_Append(crowds, one))
-            Py_CLEAR(crowds);
+    PyObject *batches = PyList_New(0);
+    for (int i = 0; batches && i < all->batch_count; i++) {
+        PyObject *one = batch_object(&all->batches[i]);
+        if (!one || PyList_Append(batches, one))
+            Py_CLEAR(batches);
         Py_XDECREF(one);
     }
-    return crowds ? Py_BuildValue("(NO)", crowds, all->others) : NULL;
+    return batches ? Py_BuildValue("(NO)", batches, all->others) : NULL;
 }
 
-/* What epoll found, as file descriptors; NULL with an exception if it is anything else. To be freed. */
+/* Convert epoll events to an array that the caller must free. Return NULL with an exception if they are malformed. */
 static Arrival *arrivals_of(PyObject *events)
 {
     Py_ssize_t count = PyList_GET_SIZE(events);
@@ -270,7 +270,7 @@ static Arrival *arrivals_of(PyObject *events)
         if (PyTuple_CheckExact(event) && PyTuple_GET_SIZE(event) == 2)
             found[i].socket = (int)PyLong_AsLong(PyTuple_GET_ITEM(event, 0));
         else
-            PyErr_SetString(PyExc_TypeError, "an event is a socket and a mask");
+            PyErr_SetString(PyExc_TypeError, "an event must be a (socket, mask) tuple");
     }
     if (!PyErr_Occurred())
         return found;
@@ -278,7 +278,7 @@ static Arrival *arrivals_of(PyObject *events)
     return NULL;
 }
 
-static int take_all(Sorting *all, Arrival *arrivals, Py_ssize_t count, char *arena, double now)
+static int read_all(Classifier *all, Arrival *arrivals, Py_ssize_t count, char *arena, double now)
 {
     for (Py_ssize_t at = 0, read; at < count; at = read) {
         const char *data = arena;
@@ -286,7 +286,7 @@ static int take_all(Sorting *all, Arrival *arrivals, Py_ssize_t count, char *are
         read = receive(arrivals, at, count, arena);
         Py_END_ALLOW_THREADS
         for (; at < read; at++) {
-            if (!sort_arrival(all, &arrivals[at], data, now))
+            if (!classify_arrival(all, &arrivals[at], data, now))
                 return 0;
             data += Py_MAX(arrivals[at].size, 0);
         }
@@ -294,14 +294,14 @@ static int take_all(Sorting *all, Arrival *arrivals, Py_ssize_t count, char *are
     return 1;
 }
 
-static PyObject *take_arrivals(PyObject *Py_UNUSED(module), PyObject *args)
+static PyObject *read_sockets(PyObject *Py_UNUSED(module), PyObject *args)
 {
     PyObject *events, *found = NULL;
-    Sorting all = {0};
+    Classifier all = {0};
     Arrival *arrivals;
     char *arena;
     double now;
-    if (!PyArg_ParseTuple(args, "O!O!ndp", &PyList_Type, &events, &PyDict_Type, &all.clients, &all.word_bytes_max, &now,
+    if (!PyArg_ParseTuple(args, "O!O!ndp", &PyList_Type, &events, &PyDict_Type, &all.clients, &all.arg_bytes_max, &now,
                           &all.direct) ||
         !(arrivals = arrivals_of(events)))
         return NULL;
@@ -309,12 +309,12 @@ static PyObject *take_arrivals(PyObject *Py_UNUSED(module), PyObject *args)
     arena = PyMem_RawMalloc(ARENA_BYTES);
     if (!arena)
         PyErr_NoMemory();
-    else if (all.others && take_all(&all, arrivals, PyList_GET_SIZE(events), arena, now))
-        found = sorted_object(&all);
-    for (int i = 0; i < all.crowded; i++) {
-        Py_XDECREF(all.crowds[i].lane);
-        Py_XDECREF(all.crowds[i].seats);
-        Py_XDECREF(all.crowds[i].rows);
+    else if (all.others && read_all(&all, arrivals, PyList_GET_SIZE(events), arena, now))
+        found = classifier_result(&all);
+    for (int i = 0; i < all.batch_count; i++) {
+        Py_XDECREF(all.batches[i].lane);
+        Py_XDECREF(all.batches[i].clients);
+        Py_XDECREF(all.batches[i].rows);
     }
     Py_XDECREF(all.others);
     PyMem_RawFree(arena);
@@ -322,32 +322,32 @@ static PyObject *take_arrivals(PyObject *Py_UNUSED(module), PyObject *args)
     return found;
 }
 
-/* ---------------------------------------------------------------- answer */
-static PyObject *answer(PyObject *Py_UNUSED(module), PyObject *args)
+/* ---------------------------------------------------------------- reply */
+static PyObject *write_replies(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    PyObject *seats, *replies, *left, *records = NULL;
-    if (!PyArg_ParseTuple(args, "O!O!", &PyList_Type, &seats, &PyList_Type, &replies) || !(left = PyList_New(0)))
+    PyObject *clients, *replies, *left, *records = NULL;
+    if (!PyArg_ParseTuple(args, "O!O!", &PyList_Type, &clients, &PyList_Type, &replies) || !(left = PyList_New(0)))
         return NULL;
-    for (Py_ssize_t i = 0; left && i < PyList_GET_SIZE(replies) && i < PyList_GET_SIZE(seats); i++) {
-        Seat *seat = (Seat *)PyList_GET_ITEM(seats, i);
+    for (Py_ssize_t i = 0; left && i < PyList_GET_SIZE(replies) && i < PyList_GET_SIZE(clients); i++) {
+        ClientSocket *client = (ClientSocket *)PyList_GET_ITEM(clients, i);
         PyObject *reply = PyList_GET_ITEM(replies, i), *place;
         Py_ssize_t sent = 0;
-        if (!PyObject_TypeCheck(seat, &SeatType) || !PyBytes_CheckExact(reply)) {
+        if (!PyObject_TypeCheck(client, &ClientSocketType) || !PyBytes_CheckExact(reply)) {
             PyErr_SetString(PyExc_TypeError, "answer(seats, replies)");
             Py_CLEAR(left);
             break;
         }
-        seat->under_way = 0;
-        if (has_tls(seat)) {
-            PyObject *own = records || (records = records_of(seats, replies)) ? PyList_GetItem(records, i) : NULL;
-            if (!own || (own != Py_None && !send_records(seat, own))) {
+        client->in_flight = 0;
+        if (has_tls(client)) {
+            PyObject *own = records || (records = records_of(clients, replies)) ? PyList_GetItem(records, i) : NULL;
+            if (!own || (own != Py_None && !send_records(client, own))) {
                 Py_CLEAR(left);
                 break;
             }
             sent = own == Py_None ? 0 : PyBytes_GET_SIZE(reply);
-        } else if (seat->socket >= 0 && seat->clear)
-            sent = send(seat->socket, PyBytes_AS_STRING(reply), PyBytes_GET_SIZE(reply), MSG_DONTWAIT | MSG_NOSIGNAL);
-        if (sent == PyBytes_GET_SIZE(reply) && !seat->waits)
+        } else if (client->socket >= 0 && client->drained)
+            sent = send(client->socket, PyBytes_AS_STRING(reply), PyBytes_GET_SIZE(reply), MSG_DONTWAIT | MSG_NOSIGNAL);
+        if (sent == PyBytes_GET_SIZE(reply) && !client->input_pending)
             continue;
         place = Py_BuildValue("(nn)", i, Py_MAX(sent, 0));
         if (!place || PyList_Append(left, place))

@@ -1,6 +1,6 @@
-/* XADD with an id by the clock, to a stream that has a block: see raftkv/store/stream.py for what stands where.
+/* XADD with an auto-generated ID, on a stream that already has a block. raftkv/store/stream.py describes the layout.
  *
- * The entry's words are in the input as a block keeps them, so they are copied as they are. */
+ * A block stores an entry's fields in the same RESP form as the input, so they are copied unchanged. */
 #ifndef RAFTKV_STREAMS_H
 #define RAFTKV_STREAMS_H
 
@@ -9,14 +9,14 @@
 enum {
     ID_BYTES = 16,
     COUNTS_BYTES = ID_BYTES + 8 + 8,  /* of a stream: last id, entries, entries ever added */
-    HEAD_BYTES = ID_BYTES + 4 + 4 + 4, /* of a block: last id, bytes in Redis, entries ever here, bytes cut off in front */
-    ROW_BYTES = ID_BYTES + 4,          /* of an entry: id, end of its words */
+    HEAD_BYTES = ID_BYTES + 4 + 4 + 4, /* of a block: last id, listpack size, entries ever added, bytes trimmed */
+    ROW_BYTES = ID_BYTES + 4,          /* of an entry: id, end of its data */
     BLOCK_ENTRIES = 100,
     BLOCK_BYTES = 4096,
     BLOCK_PARTS = 4, /* first id, field names, rows, data */
     TRIM_AT_ONCE = 10000,
 };
-#define OWN_FIELDS 0x80000000u /* added to the end of an entry that has other field names than its block */
+#define OWN_FIELDS 0x80000000u /* set in an entry's end offset if its field names differ from the block's */
 
 static PyObject *stream_type, *name_counts, *name_blocks;
 
@@ -49,7 +49,7 @@ static inline void write_id(char *at, Id id)
     write_big(at + 8, id.sequence, 8);
 }
 
-/* ---------------------------------------------------------------- bytes in Redis (raftkv/store/listpack.py) */
+/* ---------------------------------------------------------------- listpack sizes (raftkv/store/listpack.py) */
 static int integer_bytes(int64_t number)
 {
     if (number >= 0 && number < 128)
@@ -61,8 +61,8 @@ static int integer_bytes(int64_t number)
                                                         : 10;
 }
 
-/* A number of 64 bits in its shortest spelling. */
-static int is_integer(const Word *word, int64_t *number)
+/* Parse a 64-bit integer in canonical form. */
+static int is_integer(const Arg *word, int64_t *number)
 {
     const char *at = word->at;
     Py_ssize_t size = word->size;
@@ -83,7 +83,7 @@ static int is_integer(const Word *word, int64_t *number)
     return 1;
 }
 
-static Py_ssize_t element_bytes(const Word *word)
+static Py_ssize_t element_bytes(const Arg *word)
 {
     int64_t number;
     Py_ssize_t size = word->size;
@@ -110,10 +110,10 @@ static int open_block(PyObject *found, Block *block)
            PyByteArray_GET_SIZE(block->rows) >= HEAD_BYTES;
 }
 
-/* The words of an entry: field and value in turn. */
+/* The arguments of an entry: alternating fields and values. */
 typedef struct {
-    const Word *words;
-    int count, own; /* own: not the field names of the block */
+    const Arg *argv;
+    int count, own; /* own: its field names differ from the block's */
 } Entry;
 
 static int has_own_fields(const Entry *entry, PyObject *fields)
@@ -122,30 +122,30 @@ static int has_own_fields(const Entry *entry, PyObject *fields)
         return 1;
     for (int i = 0; i < entry->count; i += 2) {
         PyObject *field = PyTuple_GET_ITEM(fields, i / 2);
-        if (PyBytes_GET_SIZE(field) != entry->words[i].size ||
-            memcmp(PyBytes_AS_STRING(field), entry->words[i].at, entry->words[i].size))
+        if (PyBytes_GET_SIZE(field) != entry->argv[i].size ||
+            memcmp(PyBytes_AS_STRING(field), entry->argv[i].at, entry->argv[i].size))
             return 1;
     }
     return 0;
 }
 
-/* Whether Redis would put it into this node, too. */
+/* Return whether Redis would add the entry to this node too. */
 static int has_room(const Entry *entry, const Block *block)
 {
     const char *head = PyByteArray_AS_STRING(block->rows);
     Py_ssize_t size = read32(head + ID_BYTES);
     for (int i = 0; i < entry->count; i++)
-        size += entry->words[i].size;
+        size += entry->argv[i].size;
     return read32(head + ID_BYTES + 4) < BLOCK_ENTRIES && size < BLOCK_BYTES;
 }
 
-/* Bytes that the entry takes there. */
+/* Return the size of the entry in a listpack. */
 static uint32_t packed_bytes(const Entry *entry, const Block *block, Id id)
 {
     const char *first = PyBytes_AS_STRING(block->first);
     Py_ssize_t size = 2; /* flags */
     for (int i = !entry->own; i < entry->count; i += 1 + !entry->own)
-        size += element_bytes(&entry->words[i]);
+        size += element_bytes(&entry->argv[i]);
     size += integer_bytes((int64_t)(id.ms - read64(first))) + integer_bytes((int64_t)(id.sequence - read64(first + 8)));
     size += entry->own ? integer_bytes(entry->count + 4) + integer_bytes(entry->count / 2)
                        : integer_bytes(entry->count / 2 + 3);
@@ -154,19 +154,19 @@ static uint32_t packed_bytes(const Entry *entry, const Block *block, Id id)
 
 static PyObject *make_block(PyObject *like, PyObject *first, PyObject *fields, PyObject *rows, PyObject *data)
 {
-    PyObject *made = first && fields && rows && data
+    PyObject *created = first && fields && rows && data
                          ? PyObject_CallFunctionObjArgs((PyObject *)Py_TYPE(like), first, fields, rows, data, NULL)
                          : NULL;
     Py_XDECREF(first);
     Py_XDECREF(fields);
     Py_XDECREF(rows);
     Py_XDECREF(data);
-    return made;
+    return created;
 }
 
 static PyObject *bytearray_of(const char *from, Py_ssize_t size) { return PyByteArray_FromStringAndSize(from, size); }
 
-/* The same block without the room that it had for more. */
+/* Return a copy of a full block without its spare capacity. */
 static PyObject *closed(PyObject *found, const Block *block)
 {
     return make_block(found, Py_NewRef(block->first), Py_NewRef(block->fields),
@@ -178,7 +178,7 @@ static PyObject *own_fields(const Entry *entry)
 {
     PyObject *fields = PyTuple_New(entry->count / 2);
     for (int i = 0; fields && i < entry->count; i += 2) {
-        PyObject *field = bytes_of(&entry->words[i]);
+        PyObject *field = bytes_of(&entry->argv[i]);
         if (field)
             PyTuple_SET_ITEM(fields, i / 2, field);
         else
@@ -187,13 +187,13 @@ static PyObject *own_fields(const Entry *entry)
     return fields;
 }
 
-/* A block without an entry, whose field names are those of the entry that comes. */
+/* Create an empty block with the field names of the entry that is about to be added. */
 static PyObject *begin_block(PyObject *last, const Block *before, const Entry *entry, Id id)
 {
     char head[HEAD_BYTES] = {0};
     Py_ssize_t size = 7 + 3 * 2 + integer_bytes(entry->count / 2); /* frame, three numbers, how many fields */
     for (int i = 0; i < entry->count; i += 2)
-        size += element_bytes(&entry->words[i]);
+        size += element_bytes(&entry->argv[i]);
     write_id(head, id);
     write_big(head + ID_BYTES, (uint64_t)size, 4);
     return make_block(last, PyBytes_FromStringAndSize(head, ID_BYTES),
@@ -201,20 +201,20 @@ static PyObject *begin_block(PyObject *last, const Block *before, const Entry *e
                       bytearray_of(NULL, 0));
 }
 
-/* Go on in a new block. */
+/* Close the last block and start a new one. */
 static Outcome next_block(PyObject *blocks, Block *block, Entry *entry, Id id)
 {
     Py_ssize_t place = PyList_GET_SIZE(blocks) - 1;
     PyObject *last = PyList_GET_ITEM(blocks, place);
-    PyObject *made = begin_block(last, block, entry, id), *before = made ? closed(last, block) : NULL;
-    Outcome outcome = before && !PyList_Append(blocks, made) ? DONE : FAILED;
+    PyObject *created = begin_block(last, block, entry, id), *before = created ? closed(last, block) : NULL;
+    Outcome outcome = before && !PyList_Append(blocks, created) ? DONE : FAILED;
     if (outcome == DONE) {
-        open_block(made, block);
+        open_block(created, block);
         entry->own = 0;
         PyList_SetItem(blocks, place, before); /* takes the reference, and cannot fail */
     } else
         Py_XDECREF(before);
-    Py_XDECREF(made);
+    Py_XDECREF(created);
     return outcome;
 }
 
@@ -224,24 +224,24 @@ static char *extend(PyObject *array, Py_ssize_t more)
     return PyByteArray_Resize(array, size + more) ? NULL : PyByteArray_AS_STRING(array) + size;
 }
 
-/* With the length in front of it, and the line end behind it: as it came. */
-static inline const char *begin_of(const Word *word) { return word[-1].at + word[-1].size + 2; }
+/* Return the start of an argument's RESP encoding in the input, including its length header. */
+static inline const char *begin_of(const Arg *word) { return word[-1].at + word[-1].size + 2; }
 
-static Outcome put_words(const Entry *entry, PyObject *data)
+static Outcome put_args(const Entry *entry, PyObject *data)
 {
     char line[LINE_MAX_BYTES], *to;
-    const Word *words = entry->words;
+    const Arg *argv = entry->argv;
     int step = entry->own ? 1 : 2, head = write_number(line, '*', entry->count / step);
     Py_ssize_t size = head;
     for (int i = step - 1; i < entry->count; i += step)
-        size += words[i].at + words[i].size + 2 - begin_of(&words[i]);
+        size += argv[i].at + argv[i].size + 2 - begin_of(&argv[i]);
     if (!(to = extend(data, size)))
         return FAILED;
     memcpy(to, line, head);
     to += head;
     for (int i = step - 1; i < entry->count; i += step) {
-        size = words[i].at + words[i].size + 2 - begin_of(&words[i]);
-        memcpy(to, begin_of(&words[i]), size);
+        size = argv[i].at + argv[i].size + 2 - begin_of(&argv[i]);
+        memcpy(to, begin_of(&argv[i]), size);
         to += size;
     }
     return DONE;
@@ -250,7 +250,7 @@ static Outcome put_words(const Entry *entry, PyObject *data)
 static Outcome put_entry(const Entry *entry, const Block *block, Id id)
 {
     char *row, *head;
-    if (put_words(entry, block->data) != DONE || !(row = extend(block->rows, ROW_BYTES)))
+    if (put_args(entry, block->data) != DONE || !(row = extend(block->rows, ROW_BYTES)))
         return FAILED;
     head = PyByteArray_AS_STRING(block->rows);
     write_id(row, id);
@@ -263,26 +263,26 @@ static Outcome put_entry(const Entry *entry, const Block *block, Id id)
 }
 
 /* ---------------------------------------------------------------- XADD */
-/* XADD key [MAXLEN [= | ~] most] * ...: where the star is; 0 for anything else. */
+/* Parse XADD key [MAXLEN [= | ~] most] * ... and return the index of the star, or 0 for any other form. */
 static int star_of(const Call *call, long long *most, int *about)
 {
-    const Word *words = call->words;
+    const Arg *argv = call->argv;
     int at = 2;
     *most = -1;
     *about = 0;
-    if (is_word(&words[at], "MAXLEN")) {
-        const Word *sign = &words[++at];
+    if (arg_equals(&argv[at], "MAXLEN")) {
+        const Arg *sign = &argv[++at];
         if (sign->size == 1 && (*sign->at == '~' || *sign->at == '=')) {
             *about = *sign->at == '~';
             at++;
         }
-        if (at + 3 >= call->count || !number_in(&words[at++], most) || *most < 0)
+        if (at + 3 >= call->count || !number_in(&argv[at++], most) || *most < 0)
             return 0;
     }
-    return words[at].size == 1 && *words[at].at == '*' ? at : 0;
+    return argv[at].size == 1 && *argv[at].at == '*' ? at : 0;
 }
 
-/* Remove the first blocks as a whole, as long as `most` entries are left. */
+/* Remove whole blocks from the front as long as at least `most` entries remain. */
 static Outcome trim(PyObject *blocks, char *numbers, long long most)
 {
     long long length = (long long)read64(numbers + ID_BYTES), left = length;
@@ -299,16 +299,16 @@ static Outcome trim(PyObject *blocks, char *numbers, long long most)
     return !gone || !PyList_SetSlice(blocks, 0, gone, NULL) ? DONE : FAILED;
 }
 
-static Outcome answer_id(Run *run, Id id)
+static Outcome reply_id(Run *run, Id id)
 {
     char text[2 * LINE_MAX_BYTES];
     int size = snprintf(text, sizeof text, "%llu-%llu", (unsigned long long)id.ms, (unsigned long long)id.sequence);
-    return put_string(&run->replies, text, size) ? DONE : UNUSUAL;
+    return put_string(&run->replies, text, size) ? DONE : FALLBACK;
 }
 
 static int is_stream(PyObject *value)
 {
-    if (!stream_type) { /* it needs this module, and is there before any stream */
+    if (!stream_type) { /* imported lazily, because raftkv.store.stream imports this module */
         PyObject *module = PyImport_ImportModule("raftkv.store.stream");
         stream_type = module ? PyObject_GetAttrString(module, "Stream") : NULL;
         Py_XDECREF(module);
@@ -316,24 +316,24 @@ static int is_stream(PyObject *value)
     return stream_type && is_type(value, stream_type);
 }
 
-/* The id after `before`, whatever the time is. */
+/* Return the next ID after `before`, even if the clock is behind it. */
 static inline Id next_id(Id before, long long now_ms)
 {
     return (uint64_t)now_ms > before.ms ? (Id){(uint64_t)now_ms, 0} : (Id){before.ms, before.sequence + 1};
 }
 
-/* The parts of a stream at the key; UNUSUAL without a block. */
-static Outcome look_at_stream(const Run *run, const Call *call, char **numbers, PyObject **blocks)
+/* Get the counters and blocks of the stream at the key. FALLBACK if it has no block. */
+static Outcome lookup_stream(const Run *run, const Call *call, char **numbers, PyObject **blocks)
 {
     PyObject *stream, *counts;
     Outcome outcome = find(run, call->slot, call->key, &stream);
     if (outcome != DONE || !stream || !is_stream(stream))
-        return UNUSUAL;
-    counts = part_of(stream, name_counts);
-    *blocks = part_of(stream, name_blocks);
+        return FALLBACK;
+    counts = borrow_attr(stream, name_counts);
+    *blocks = borrow_attr(stream, name_blocks);
     if (!counts || !*blocks || !PyByteArray_CheckExact(counts) || PyByteArray_GET_SIZE(counts) != COUNTS_BYTES ||
         !PyList_CheckExact(*blocks) || !PyList_GET_SIZE(*blocks))
-        return UNUSUAL;
+        return FALLBACK;
     *numbers = PyByteArray_AS_STRING(counts);
     return DONE;
 }
@@ -345,15 +345,15 @@ static Outcome xadd(Run *run, const Call *call)
     long long most;
     char *numbers;
     int about, star = star_of(call, &most, &about);
-    Entry entry = {call->words + star + 1, call->count - star - 1, 0};
+    Entry entry = {call->argv + star + 1, call->count - star - 1, 0};
     Id id;
-    if (!star || entry.count < 2 || entry.count % 2 || look_at_stream(run, call, &numbers, &blocks) != DONE ||
+    if (!star || entry.count < 2 || entry.count % 2 || lookup_stream(run, call, &numbers, &blocks) != DONE ||
         !open_block(PyList_GET_ITEM(blocks, PyList_GET_SIZE(blocks) - 1), &block) ||
         read64(numbers + 8) == UINT64_MAX || (most >= 0 && !about && (long long)read64(numbers + ID_BYTES) >= most))
-        return PyErr_Occurred() ? FAILED : UNUSUAL;
+        return PyErr_Occurred() ? FAILED : FALLBACK;
     id = next_id((Id){read64(numbers), read64(numbers + 8)}, run->now_ms);
-    if (answer_id(run, id) != DONE)
-        return UNUSUAL;
+    if (reply_id(run, id) != DONE)
+        return FALLBACK;
     entry.own = has_own_fields(&entry, block.fields);
     if (!has_room(&entry, &block) && next_block(blocks, &block, &entry, id) != DONE)
         return FAILED;
@@ -362,7 +362,7 @@ static Outcome xadd(Run *run, const Call *call)
     write_id(numbers, id);
     write_big(numbers + ID_BYTES, read64(numbers + ID_BYTES) + 1, 8);
     write_big(numbers + ID_BYTES + 8, read64(numbers + ID_BYTES + 8) + 1, 8);
-    mark(run, call->slot, call->key);
+    note_container_changed(run, call->slot, call->key);
     return most >= 0 && about ? trim(blocks, numbers, most) : DONE;
 }
 

@@ -1,4 +1,4 @@
-/* Work on the bytes of one value, for which Python has no quick form. */
+/* Operations on the bytes of one value that Python cannot do quickly. */
 #ifndef RAFTKV_VALUES_H
 #define RAFTKV_VALUES_H
 
@@ -6,12 +6,12 @@
 #include <stdint.h>
 
 /* ---------------------------------------------------------------- patch */
-/* The string at a key, to be written to: it has `size` bytes at least. Where only the dict knows of it, it is changed
- * where it is, as Python does with bytes that are being made; what anybody else holds (a reply on its way, a member of a
- * set) has another reference, and stays as it is. */
-static PyObject *ours_to_change(PyObject *dict, PyObject *key, Py_ssize_t size)
+/* Return the string at a key, ready to be written to and at least `size` bytes long. If the dict holds the only
+ * reference, the string is changed in place, as CPython does with bytes under construction. A string with another
+ * reference (a pending reply, a set member) is copied. */
+static PyObject *writable_string(PyObject *dict, PyObject *key, Py_ssize_t size)
 {
-    PyObject *value = PyDict_GetItemWithError(dict, key), *made;
+    PyObject *value = PyDict_GetItemWithError(dict, key), *created;
     if (!value || !PyBytes_CheckExact(value)) {
         if (!PyErr_Occurred())
             PyErr_SetString(PyExc_TypeError, "there is no string at this key");
@@ -19,14 +19,14 @@ static PyObject *ours_to_change(PyObject *dict, PyObject *key, Py_ssize_t size)
     }
     if (Py_REFCNT(value) == 1 && PyBytes_GET_SIZE(value) >= size)
         return value;
-    /* Asked of Python because it gets zeros from the system, which cost nothing until they are looked at. */
-    made = PyObject_CallFunction((PyObject *)&PyBytes_Type, "n", Py_MAX(size, PyBytes_GET_SIZE(value)));
-    if (!made)
+    /* Call bytes(n): it gets zero pages from the system, which cost nothing until they are touched. */
+    created = PyObject_CallFunction((PyObject *)&PyBytes_Type, "n", Py_MAX(size, PyBytes_GET_SIZE(value)));
+    if (!created)
         return NULL;
-    memcpy(PyBytes_AS_STRING(made), PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value));
-    size = PyDict_SetItem(dict, key, made);
-    Py_DECREF(made);
-    return size ? NULL : made;
+    memcpy(PyBytes_AS_STRING(created), PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value));
+    size = PyDict_SetItem(dict, key, created);
+    Py_DECREF(created);
+    return size ? NULL : created;
 }
 
 static PyObject *patch(PyObject *Py_UNUSED(module), PyObject *args)
@@ -45,7 +45,7 @@ static PyObject *patch(PyObject *Py_UNUSED(module), PyObject *args)
             return NULL;
         }
     }
-    value = ours_to_change(dict, key, size);
+    value = writable_string(dict, key, size);
     if (!value)
         return NULL;
     for (Py_ssize_t i = 0; i < PyList_GET_SIZE(parts); i++) {
@@ -56,14 +56,14 @@ static PyObject *patch(PyObject *Py_UNUSED(module), PyObject *args)
         memcpy(PyBytes_AS_STRING(value) + at, bytes, length);
     }
 #pragma GCC diagnostic push
-#pragma GCC diagnostic ignored "-Wdeprecated-declarations" /* it will go, and then there is nothing to forget */
+#pragma GCC diagnostic ignored "-Wdeprecated-declarations" /* once ob_shash is removed, there is no cached hash to reset */
     ((PyBytesObject *)value)->ob_shash = -1;
 #pragma GCC diagnostic pop
     return PyLong_FromSsize_t(PyBytes_GET_SIZE(value));
 }
 
 /* ---------------------------------------------------------------- hash */
-/* MurmurHash64A, by Austin Appleby, who gave it to the public domain; words are little-endian. */
+/* MurmurHash64A, by Austin Appleby (public domain). Words are little-endian. */
 static uint64_t word_at(const unsigned char *at, Py_ssize_t size)
 {
     uint64_t word = 0;

@@ -1,4 +1,4 @@
-/* Commands on sorted sets (raftkv/store/zset.py, whose methods make the changes: they know the index); see keys.h. */
+/* Commands on sorted sets; see keys.h. The methods in raftkv/store/zset.py make the changes, to maintain the index. */
 #ifndef RAFTKV_ZSETS_H
 #define RAFTKV_ZSETS_H
 
@@ -9,8 +9,8 @@ enum { SCORE_BYTES_MAX = 17 };
 
 static PyObject *name_scores, *name_add, *name_remove, *name_slice;
 
-/* A score in plain decimals: [-]digits[.digits] */
-static int plain_score(const Word *word, double *score)
+/* Parse a score in plain decimal notation: [-]digits[.digits] */
+static int plain_score(const Arg *word, double *score)
 {
     char text[SCORE_BYTES_MAX + 1];
     int digits = 0, points = 0;
@@ -32,15 +32,15 @@ static int plain_score(const Word *word, double *score)
     return 1;
 }
 
-/* The scores of a set, and that of a member, borrowed; NULL for what is missing. */
-static Outcome score_at(const Run *run, const Call *call, const Word *word, PyObject **set, PyObject **score)
+/* Get borrowed references to the sorted set and to a member's score. Each is NULL if missing. */
+static Outcome score_at(const Run *run, const Call *call, const Arg *word, PyObject **set, PyObject **score)
 {
     PyObject *scores, *member;
-    Outcome outcome = look(run, call, run->zset_type, set);
+    Outcome outcome = lookup_typed(run, call, run->zset_type, set);
     *score = NULL;
     if (outcome != DONE || !*set)
         return outcome;
-    scores = part_of(*set, name_scores);
+    scores = borrow_attr(*set, name_scores);
     member = bytes_of(word);
     if (scores && member)
         *score = PyDict_GetItemWithError(scores, member);
@@ -48,14 +48,14 @@ static Outcome score_at(const Run *run, const Call *call, const Word *word, PyOb
     return scores && member ? DONE : FAILED;
 }
 
-static Outcome put_member(Run *run, const Call *call, const Word *word, double score)
+static Outcome put_member(Run *run, const Call *call, const Arg *word, double score)
 {
     PyObject *set, *member = bytes_of(word), *number = PyFloat_FromDouble(score), *added = NULL;
-    if (member && number && look_or_make(run, call, run->zset_type, &set) == DONE) {
+    if (member && number && lookup_or_create(run, call, run->zset_type, &set) == DONE) {
         PyObject *arguments[] = {set, member, number};
         added = PyObject_VectorcallMethod(name_add, arguments, 3, NULL);
     }
-    mark(run, call->slot, call->key);
+    note_container_changed(run, call->slot, call->key);
     Py_XDECREF(member);
     Py_XDECREF(number);
     Py_XDECREF(added);
@@ -64,15 +64,15 @@ static Outcome put_member(Run *run, const Call *call, const Word *word, double s
 
 static Outcome zadd(Run *run, const Call *call)
 {
-    double given[WORDS_MAX / 2];
+    double given[ARGS_MAX / 2];
     int pairs = call->count / 2 - 1, added = 0;
     if (call->count % 2)
-        return UNUSUAL;
+        return FALLBACK;
     for (int i = 0; i < pairs; i++)
-        if (!plain_score(&call->words[2 + 2 * i], &given[i]))
-            return UNUSUAL;
+        if (!plain_score(&call->argv[2 + 2 * i], &given[i]))
+            return FALLBACK;
     for (int i = 0; i < pairs; i++) {
-        const Word *member = &call->words[3 + 2 * i];
+        const Arg *member = &call->argv[3 + 2 * i];
         PyObject *set, *before;
         Outcome outcome = score_at(run, call, member, &set, &before);
         if (outcome != DONE)
@@ -81,23 +81,23 @@ static Outcome zadd(Run *run, const Call *call)
         if ((!before || PyFloat_AS_DOUBLE(before) != given[i]) && put_member(run, call, member, given[i]) != DONE)
             return FAILED;
     }
-    return answer_number(run, added);
+    return reply_number(run, added);
 }
 
 static Outcome zincrby(Run *run, const Call *call)
 {
     PyObject *set, *before;
     double score;
-    Outcome outcome = UNUSUAL;
-    if (plain_score(&call->words[2], &score))
-        outcome = score_at(run, call, &call->words[3], &set, &before);
+    Outcome outcome = FALLBACK;
+    if (plain_score(&call->argv[2], &score))
+        outcome = score_at(run, call, &call->argv[3], &set, &before);
     if (outcome != DONE)
         return outcome;
     if (before)
         score += PyFloat_AS_DOUBLE(before);
     if (!put_score(&run->replies, score))
-        return UNUSUAL;
-    return before && PyFloat_AS_DOUBLE(before) == score ? DONE : put_member(run, call, &call->words[3], score);
+        return FALLBACK;
+    return before && PyFloat_AS_DOUBLE(before) == score ? DONE : put_member(run, call, &call->argv[3], score);
 }
 
 static Outcome zrem(Run *run, const Call *call) { return discard(run, call, run->zset_type, name_remove); }
@@ -105,42 +105,42 @@ static Outcome zrem(Run *run, const Call *call) { return discard(run, call, run-
 static Outcome zscore(Run *run, const Call *call)
 {
     PyObject *set, *score;
-    Outcome outcome = score_at(run, call, &call->words[2], &set, &score);
+    Outcome outcome = score_at(run, call, &call->argv[2], &set, &score);
     if (outcome != DONE)
         return outcome;
     if (!score)
-        return answer_bulk(run, NULL);
-    return put_score(&run->replies, PyFloat_AS_DOUBLE(score)) ? DONE : UNUSUAL;
+        return reply_bulk(run, NULL);
+    return put_score(&run->replies, PyFloat_AS_DOUBLE(score)) ? DONE : FALLBACK;
 }
 
 static Outcome zcard(Run *run, const Call *call)
 {
     PyObject *set, *scores;
-    Outcome outcome = look(run, call, run->zset_type, &set);
+    Outcome outcome = lookup_typed(run, call, run->zset_type, &set);
     if (outcome != DONE)
         return outcome;
-    scores = set ? part_of(set, name_scores) : NULL;
-    return answer_number(run, scores ? PyDict_GET_SIZE(scores) : 0);
+    scores = set ? borrow_attr(set, name_scores) : NULL;
+    return reply_number(run, scores ? PyDict_GET_SIZE(scores) : 0);
 }
 
-/* By rank, with or without scores. */
+/* Reply with a range of members by rank, with or without scores. */
 static Outcome members_by_rank(Run *run, const Call *call, int reverse)
 {
     PyObject *set, *found = NULL, *from, *to;
     long long start, stop;
     Py_ssize_t size;
     int scores = call->count == 5, resp3 = run->replies.proto == 3;
-    Outcome outcome = UNUSUAL;
-    if ((!scores || is_word(&call->words[4], "WITHSCORES")) && read_range(call, &start, &stop))
-        outcome = look(run, call, run->zset_type, &set);
+    Outcome outcome = FALLBACK;
+    if ((!scores || arg_equals(&call->argv[4], "WITHSCORES")) && read_range(call, &start, &stop))
+        outcome = lookup_typed(run, call, run->zset_type, &set);
     if (outcome != DONE)
         return outcome;
     size = set ? PyObject_Size(set) : 0;
     clip_range(&start, &stop, size);
     if (start >= stop)
-        return answer_text(run, "*0\r\n");
+        return reply_text(run, "*0\r\n");
     if (stop - start > WALK_MAX || !put_number(&run->replies, '*', (stop - start) * (scores && !resp3 ? 2 : 1)))
-        return UNUSUAL;
+        return FALLBACK;
     from = PyLong_FromLongLong(reverse ? size - stop : start);
     to = PyLong_FromLongLong(reverse ? size - start : stop);
     if (from && to)
@@ -152,7 +152,7 @@ static Outcome members_by_rank(Run *run, const Call *call, int reverse)
         if ((scores && resp3 && !put_text(&run->replies, "*2\r\n", 4)) ||
             !put_bulk(&run->replies, PyTuple_GET_ITEM(pair, 0)) ||
             (scores && !put_score(&run->replies, PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(pair, 1)))))
-            outcome = UNUSUAL;
+            outcome = FALLBACK;
     }
     Py_XDECREF(found);
     return found ? outcome : FAILED;
@@ -162,13 +162,13 @@ static Outcome zrange(Run *run, const Call *call) { return members_by_rank(run, 
 
 static Outcome zrevrange(Run *run, const Call *call) { return members_by_rank(run, call, 1); }
 
-/* The lowest member leaves when its reply is written. */
+/* Remove the lowest member only after its reply has been written. */
 static Outcome zpopmin(Run *run, const Call *call)
 {
     PyObject *set, *first, *second, *found, *removed = NULL;
-    Outcome outcome = look(run, call, run->zset_type, &set);
+    Outcome outcome = lookup_typed(run, call, run->zset_type, &set);
     if (outcome != DONE || !set)
-        return outcome == DONE ? answer_text(run, "*0\r\n") : outcome;
+        return outcome == DONE ? reply_text(run, "*0\r\n") : outcome;
     first = PyLong_FromLong(0);
     second = PyLong_FromLong(1);
     found = first && second ? PyObject_CallMethodObjArgs(set, name_slice, first, second, NULL) : NULL;
@@ -178,7 +178,7 @@ static Outcome zpopmin(Run *run, const Call *call)
         PyObject *pair = PyList_GET_ITEM(found, 0), *member = PyTuple_GET_ITEM(pair, 0);
         if (!put_number(&run->replies, '*', 2) || !put_bulk(&run->replies, member) ||
             !put_score(&run->replies, PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(pair, 1))))
-            outcome = UNUSUAL;
+            outcome = FALLBACK;
         else
             removed = PyObject_CallMethodOneArg(set, name_remove, member);
         Py_DECREF(found);
@@ -186,7 +186,7 @@ static Outcome zpopmin(Run *run, const Call *call)
     Py_XDECREF(removed);
     if (outcome != DONE)
         return outcome;
-    return removed ? taken_from(run, call, PyObject_Size(set)) : FAILED;
+    return removed ? after_removal(run, call, PyObject_Size(set)) : FAILED;
 }
 
 #endif

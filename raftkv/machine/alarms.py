@@ -1,10 +1,11 @@
-"""What is wrong with a member and concerns all of them: replicated, and in snapshots (the idea is etcd's).
+"""Cluster-wide alarms about individual members, as in etcd. Alarms are replicated state and are kept in snapshots.
 
-While an alarm of kind NOSPACE stands, no replica runs a command that may take space (Redis' flag ``denyoom``): a member
-whose disk is nearly full could not keep what the others acknowledge. A node raises its own alarm and clears it; an
-operator may clear anybody's. Entry by entry every replica has the same alarms, so all refuse the same commands.
+While a NOSPACE alarm is active, no replica runs a command that may use space (Redis' ``denyoom`` flag), because a
+member whose disk is nearly full could not store what the others acknowledge. A node raises and clears its own alarm,
+and an operator may clear any alarm. All replicas have the same alarms at each log index, so they refuse the same
+commands.
 
-The form in a log entry: a group of kind ALARM, whose command is ``RAISE node kind reason`` or ``CLEAR node kind``.
+In a log entry, an alarm is a group of kind ALARM whose command is ``RAISE node kind reason`` or ``CLEAR node kind``.
 """
 
 from __future__ import annotations
@@ -20,37 +21,37 @@ KINDS: Final = (NOSPACE,)
 RAISE: Final = b"RAISE"
 CLEAR: Final = b"CLEAR"
 ALARMS_MAX: Final = 64
-"""More than there are members; a further one is not noted, and those that stand refuse enough."""
+"""The maximum number of active alarms, which exceeds any cluster size. Further alarms are ignored."""
 NODE_BYTES_MAX: Final = 32
 REASON_BYTES_MAX: Final = 200
 DENIED: Final = "denyoom"
-"""Redis' flag of the commands that may take memory, which are those that may take space on disk."""
+"""Redis' flag for commands that may use memory. The same commands may use disk space."""
 
 
 class Alarm(NamedTuple):
-    """One that stands."""
+    """An active alarm."""
 
     node: str
     kind: str
     reason: str
     since_ms: int
-    """The stamp of the entry that raised it."""
+    """The timestamp of the log entry that raised the alarm."""
 
 
 class NoSpaceError(CommandError):
-    """A member has no space for what the command may need."""
+    """The command was refused because a member's disk is full."""
 
     code = "NOSPACE"
 
 
 class Alarms:
-    """All that stand, by node and kind in the order in which they were raised."""
+    """The active alarms, at most one per node and kind, in the order in which they were raised."""
 
     def __init__(self, standing: tuple[Alarm, ...] = ()) -> None:
         self.standing = standing
 
     def raise_(self, node: str, kind: str, reason: str, now_ms: int) -> None:
-        """A reason that is new takes the place of the one before."""
+        """Raise an alarm. If it is already active, only its reason is updated."""
         known = {(one.node, one.kind): one for one in self.standing}
         if (node, kind) not in known and len(known) >= ALARMS_MAX:
             return
@@ -59,17 +60,17 @@ class Alarms:
         self.standing = tuple(known.values())
 
     def clear(self, node: str, kind: str) -> int:
-        """How many were cleared: 0 or 1."""
+        """Clear an alarm and return the number of alarms cleared (0 or 1)."""
         before = self.standing
         self.standing = tuple(one for one in before if (one.node, one.kind) != (node, kind))
         return len(before) - len(self.standing)
 
     def of(self, node: str) -> Alarm | None:
-        """The one that says that ``node`` is full."""
+        """Return the NOSPACE alarm of ``node``, or None."""
         return next((one for one in self.standing if one.node == node and one.kind == NOSPACE), None)
 
     def refusal(self) -> NoSpaceError | None:
-        """The answer to a command that may take space; None when no alarm stands against it."""
+        """Return the error for commands that may use space, or None if no NOSPACE alarm is active."""
         for one in self.standing:
             if one.kind == NOSPACE:
                 others = len(self.standing) - 1
@@ -81,7 +82,7 @@ class Alarms:
         return None
 
     def apply(self, words: Argv, now_ms: int) -> int:
-        """Run the command of an ALARM group: how many alarms came or went, 0 or 1."""
+        """Apply the command of an ALARM group. Return the number of alarms raised or cleared (0 or 1)."""
         if words[0] == CLEAR:
             return self.clear(_text(words[1]), _text(words[2]))
         before = len(self.standing)
@@ -90,33 +91,33 @@ class Alarms:
 
 
 def raising(node: str, kind: str, reason: str) -> Argv:
-    """The command that raises an alarm; a longer reason is cut."""
+    """Build the command that raises an alarm. A long reason is truncated."""
     return [RAISE, node.encode(), kind.encode(), reason.encode()[:REASON_BYTES_MAX]]
 
 
 def clearing(node: str, kind: str) -> Argv:
-    """The command that clears an alarm."""
+    """Build the command that clears an alarm."""
     return [CLEAR, node.encode(), kind.encode()]
 
 
 def check(words: Argv) -> None:
-    """Raise InvariantError unless these are the words of an ALARM group."""
+    """Raise InvariantError unless ``args`` is a valid command for an ALARM group."""
     wanted = {RAISE: 4, CLEAR: 3}.get(words[0]) if words else None
     if wanted != len(words) or len(words[1]) > NODE_BYTES_MAX or _text(words[2]) not in KINDS:
-        msg = f"an alarm of {len(words)} words, which begins with {words[:3]!r}"
+        msg = f"malformed alarm command with {len(words)} arguments, starting with {words[:3]!r}"
         raise InvariantError(msg)
     if len(words) > 3 and len(words[3]) > REASON_BYTES_MAX:
-        msg = f"an alarm's reason of {len(words[3])} bytes, {REASON_BYTES_MAX} are the most"
+        msg = f"alarm reason of {len(words[3])} bytes exceeds the limit of {REASON_BYTES_MAX}"
         raise InvariantError(msg)
 
 
 def takes_space(command: Command) -> bool:
-    """Whether a command is refused while a member is full."""
+    """Return whether a command is refused while a member's disk is full."""
     return DENIED in command.flags
 
 
 def first_denied(commands: Sequence[Argv]) -> bool:
-    """Whether any of these may take space; what is no command takes none."""
+    """Return whether any of the commands may use space. Unknown commands do not."""
     for argv in commands:
         try:
             if takes_space(lookup(argv)):

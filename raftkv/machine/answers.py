@@ -1,4 +1,4 @@
-"""Replies on their way out: in RESP, for whoever sent a pipeline."""
+"""The RESP-encoded results of pipelines, and the interface of the requests that wait for them."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from raftkv.protocol.sizes import exceeds, payload_bytes
 
 
 class Answered(NamedTuple):
-    """What a row of commands answered."""
+    """The encoded replies to a sequence of commands."""
 
     replies: bytes
-    """In RESP, one after the other."""
+    """The replies in RESP, back to back. Empty if they would exceed the client's output limit."""
     size: int
-    """Their length; more than there is of them when that would have been above the sender's bound."""
+    """The length of the replies, even if they were omitted for exceeding the limit."""
     misses: int = 0
-    """Replies that are nil."""
+    """The number of nil replies."""
     errors: Sequence[tuple[Argv, RaftKVError]] = ()
-    """The commands that failed."""
+    """The commands that failed, with their errors."""
 
 
 def encoded(commands: Sequence[Argv], replies: Sequence[Reply], proto: int, room: int) -> Answered:
-    """The values that commands answered, in RESP ``proto``."""
+    """Encode the replies to ``commands`` in RESP version ``proto``, unless they exceed ``room`` bytes."""
     errors = [(argv, reply) for argv, reply in zip(commands, replies, strict=True) if isinstance(reply, RaftKVError)]
     if exceeds(replies, room):
         return Answered(b"", payload_bytes(replies), 0, errors)
@@ -35,25 +35,25 @@ def encoded(commands: Sequence[Argv], replies: Sequence[Reply], proto: int, room
 
 
 class Asker(Protocol):
-    """Whoever sent independent commands, and waits for their replies (:class:`raftkv.server.clients.tickets.Ticket`)."""
+    """A pipeline of independent commands that awaits replies (see :class:`raftkv.server.clients.tickets.Ticket`)."""
 
     @property
     def parsed(self) -> list[Argv] | None:
-        """The commands, if they had to be looked at."""
+        """The parsed commands, or None if they have not been parsed."""
 
     @property
     def count(self) -> int:
-        """How many there are."""
+        """The number of commands."""
 
     @property
     def raw(self) -> Any:
-        """Their canonical form."""
+        """The commands in canonical RESP form."""
 
     @property
     def database(self) -> int: ...
     @property
     def encoded(self) -> bool:
-        """Whether the replies are wanted in RESP, and not as values."""
+        """Whether the replies are wanted in RESP rather than as Python values."""
 
     @property
     def proto(self) -> int:
@@ -61,10 +61,12 @@ class Asker(Protocol):
 
     @property
     def room(self) -> int:
-        """Most bytes of replies."""
+        """The maximum total size of the replies, in bytes."""
 
 
 class Apart(list[Any]):
-    """The results of a group of commands, one for each asker: replies in RESP that are short and no errors, or
-    :class:`Answered`, or a list of values for whoever is not ``encoded``.
+    """The results of a group of commands, one per request.
+
+    Each result is the RESP bytes of a short successful reply, an :class:`EncodedReplies`, or a list of values if the
+    request is not ``encoded``.
     """

@@ -1,12 +1,13 @@
 """The DIGEST groups of cluster versions 1 to 3, kept for nodes of older releases and the logs that they wrote.
 
-In the course of each ``interval`` entries every replica digests a window of slots, the next one each time. The leader
-then puts its digest into the log. A node of an older release halts when it has found another one. This release only
-reports that, since the leader may be the one that is wrong: :mod:`raftkv.consensus.verification` decides. The windows
-follow from the log index alone, and must stay exactly as those releases compute them.
+In each round of ``interval`` entries, every replica digests the next window of hash slots. The leader then puts its
+digest into the log. A node of an older release halts if its own digest differs. This release only reports the mismatch,
+since the leader may be the node that is wrong; :mod:`raftkv.consensus.verification` decides. The windows depend on the
+log index alone, and must stay exactly as those releases compute them.
 
-A window is digested in steps, slot by slot where the interval allows: 64 slots of a million keys at once stop the node
-for 20 ms while a forked child writes a snapshot, because looking at an object changes, and so copies, its page.
+A window is digested in steps, slot by slot if the interval allows. Digesting 64 slots of a million keys at once stalls
+the node for 20 ms while a forked child writes a snapshot, because reading an object updates its reference count and so
+copies its page.
 """
 
 from __future__ import annotations
@@ -18,18 +19,19 @@ from raftkv.store.digest import StateDigest, joined
 from raftkv.store.slots import SLOTS
 
 WINDOW_SLOTS: Final = 64
-"""At least so many are digested in an interval."""
+"""The minimum number of slots digested per interval."""
 DIGEST_BITS: Final = 48
-"""What is left for the interval: where nodes have different ones, for a while, their digests are not of the same
-slots."""
+"""The width of the digest. The remaining bits of 64 hold the interval, because nodes that temporarily have different
+intervals digest different slots.
+"""
 KEPT: Final = 64
-"""Own digests remembered until the leader's arrives in the log."""
+"""The number of local digests remembered until the leader's digest arrives in the log."""
 
 
 class Audit:
-    """``on_digest(index, digest)`` is told of each digest taken here; the leader's server proposes it.
+    """Computes rolling digests of the state and compares them with the leader's. An interval of 0 disables it.
 
-    Interval 0: none.
+    ``on_digest(index, digest)`` is called with each local digest, and the leader's server proposes it.
     """
 
     def __init__(self, digest: StateDigest, interval: int) -> None:
@@ -44,22 +46,22 @@ class Audit:
         self.restart(digest, 0)
 
     def round_of(self, index: int) -> int:
-        """The round that entry ``index`` is in."""
+        """Return the number of the round that contains entry ``index``."""
         return index // self.interval if self.interval else 0
 
     def restart(self, digest: StateDigest, index: int) -> None:
-        """Go on with a state that was loaded at ``index``: no digest is taken of a round that has begun already."""
+        """Continue from a state that was loaded at ``index``. The round in progress produces no digest."""
         self._digest = digest
         self._round = self.round_of(index)
         self._step = index // self._step_entries
         self._windows: list[bytes] | None = [] if index == 0 else None
-        """Of the steps of this round; None when some of them were not seen."""
+        """The digests of this round's steps so far, or None if some steps were missed."""
         self._taken: dict[int, int] = {}
 
     def after(self, index: int, others: int = 0) -> None:
-        """An entry was applied: digest what is due, and take the window's digest when its turn has come.
+        """Digest the slots that are due after entry ``index``, and record the window's digest at the end of a round.
 
-        ``others`` stands for state besides the databases; 0 where there is none.
+        ``others`` is a checksum of the state outside the databases, or 0 if there is none.
         """
         if not self.interval:
             return
@@ -85,7 +87,7 @@ class Audit:
             self.on_digest(index, digest)
 
     def compare(self, index: int, digest: int) -> None:
-        """The leader's digest at ``index`` arrived."""
+        """Compare the leader's digest at ``index`` with the local digest, and report a mismatch."""
         own = self._taken.get(index)
         if own is None or own >> DIGEST_BITS != digest >> DIGEST_BITS:
             return

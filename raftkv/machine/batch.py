@@ -1,24 +1,24 @@
-"""The form of a log entry: a batch of groups of commands, as the clients' own RESP bytes.
+"""The format of a log entry: a batch of command groups that hold the clients' own RESP bytes.
 
     entry  = u8 0 | u8 version | u64 stamp_ms | group*
     group  = u8 kind | u8 database | u32 commands | u32 bytes | head | RESP bytes
 
-``stamp_ms`` is the leader's clock; the machine never lets time go back, whatever the stamps say. ``bytes`` counts
-head and RESP bytes together. Heads by kind:
+``stamp_ms`` is the leader's clock; the state machine never lets time go back, whatever the timestamps say. ``bytes``
+counts head and RESP bytes together. Heads by kind:
 
 =========  =================================================================================
 PLAIN      none: independent commands
 TXN        u16 watches, then each: u8 database | u64 index | u32 length | key. One atomic group
 OPEN       u64 ttl_ms: a new client session
 RUN        16 bytes session | u64 sequence | u64 acknowledged | u8 inner kind | inner head
-WATCH      none: the RESP bytes are one command whose words are the keys
-TICK       none: lets time pass, so that due keys expire when nobody writes
-DIGEST     u64 index | u64 digest: what the leader's audit found after applying ``index``
+WATCH      none: the RESP bytes are one command whose arguments are the keys
+TICK       none: advances time, so that keys expire even when there are no writes
+DIGEST     u64 index | u64 digest: the leader's state digest after applying ``index``
 ALARM      none: the RESP bytes are one command, see :mod:`raftkv.machine.alarms`
 MODES      none: the RESP bytes are one command, see :mod:`raftkv.machine.modes`
 WAITING    none: the RESP bytes are one command or two, see :mod:`raftkv.machine.waiting`
 ORDER      none: the RESP bytes are one command, see :mod:`raftkv.machine.parts`
-FORWARDED  u64 origin | u64 sequence | u64 previous. Groups take the place of the RESP bytes, see
+FORWARDED  u64 origin | u64 sequence | u64 previous. Nested groups replace the RESP bytes, see
            :mod:`raftkv.machine.origins`
 =========  =================================================================================
 """
@@ -62,7 +62,7 @@ _FORWARDED: Final = struct.Struct("!QQQ")
 
 SESSION_ID_BYTES: Final = 16
 COMMAND_BYTES_MIN: Final = 10
-"""The shortest command is one empty word, ``*1 $0`` and three line ends: a group cannot declare more than fit."""
+"""The size of the shortest command (``*1 $0`` and three CRLFs). It bounds how many commands a group can declare."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,13 +76,13 @@ class Watched:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Which request of which client session a group is."""
+    """Identifies a group as one request of a client session."""
 
     session: bytes
-    """SESSION_ID_BYTES bytes."""
+    """The session ID, of SESSION_ID_BYTES bytes."""
     sequence: int
     acknowledged: int
-    """Replies up to this sequence have been received and may be forgotten."""
+    """The client has received the replies up to this sequence number, so they may be discarded."""
 
 
 class Group(NamedTuple):
@@ -92,27 +92,25 @@ class Group(NamedTuple):
     database: int
     commands: int
     data: bytes | memoryview
-    """A view when the entry was given as one: values of many megabytes are then copied once, into the state."""
+    """The RESP bytes. A memoryview if the entry was one, so that large values are copied only once, into the state."""
     watches: tuple[Watched, ...] = ()
     run: Run | None = None
     numbers: tuple[int, ...] = ()
-    """(ttl_ms,) of OPEN; (index, digest) of DIGEST; (origin, sequence, previous) of FORWARDED."""
+    """(ttl_ms,) for OPEN; (index, digest) for DIGEST; (origin, sequence, previous) for FORWARDED."""
 
 
 def header(stamp_ms: int, version: int = 1) -> bytes:
-    """The start of an entry."""
+    """Encode the header of an entry."""
     return _ENTRY.pack(0, version, stamp_ms)
 
 
 def plain(database: int, commands: int, chunks: Sequence[bytes]) -> list[bytes]:
-    """A PLAIN group of the RESP bytes ``chunks``, as buffers to be joined."""
+    """Encode a PLAIN group of the RESP bytes ``chunks``, as a list of buffers to be joined."""
     return [_GROUP.pack(PLAIN, database, commands, sum(map(len, chunks))), *chunks]
 
 
 def encode_group(group: Group) -> bytes:
-    """Any group. ``kind`` is what runs: TXN or PLAIN (RUN is added when ``run`` is set), OPEN, WATCH, TICK, DIGEST,
-    ALARM, MODES, WAITING, ORDER, FORWARDED.
-    """
+    """Encode a group of any kind. If ``run`` is set, the group (PLAIN or TXN) is wrapped in a RUN group."""
     head = _encode_head(group)
     kind = group.kind
     if group.run is not None:
@@ -138,7 +136,7 @@ def _encode_head(group: Group) -> bytes:
 
 
 def stamp_of(entry: bytes) -> int:
-    """The leader's clock when it made the entry. Raises InvariantError for a damaged or another version's entry."""
+    """Return the leader's timestamp of an entry. Raise InvariantError if it is damaged or of an unknown version."""
     if len(entry) < _ENTRY.size:
         msg = f"log entry of {len(entry)} bytes ends inside its header"
         raise InvariantError(msg)
@@ -150,12 +148,12 @@ def stamp_of(entry: bytes) -> int:
 
 
 def groups(entry: bytes | memoryview) -> Iterator[Group]:
-    """The groups of an entry, in order; their ``data`` are slices of it. Raises InvariantError when it is damaged."""
+    """Iterate over the groups of an entry, whose ``data`` are slices of it. Raises InvariantError if it is damaged."""
     return _groups(entry, _ENTRY.size)
 
 
 def groups_in(forwarded: Group) -> Iterator[Group]:
-    """The groups that a FORWARDED group holds. Raises InvariantError when it is damaged."""
+    """Yield the groups nested in a FORWARDED group. Raises InvariantError if it is damaged."""
     for group in _groups(forwarded.data, 0):
         if group.kind not in FORWARDABLE:
             msg = f"log entry holds a forwarded group of kind {group.kind}, which no node forwards"
@@ -218,7 +216,7 @@ def _decode(kind: int, database: int, commands: int, body: bytes | memoryview) -
 
 
 def _decode_watches(body: bytes | memoryview, at: int) -> tuple[tuple[Watched, ...], int]:
-    """The watches of a transaction, and where its commands begin."""
+    """Decode the watches of a transaction, and return them with the offset of its commands."""
     (count,) = _COUNT.unpack_from(body, at)
     at += _COUNT.size
     watches: list[Watched] = []
@@ -234,7 +232,7 @@ def _decode_watches(body: bytes | memoryview, at: int) -> tuple[tuple[Watched, .
 
 
 def commands_in(group: Group) -> list[list[bytes]]:
-    """The commands of a group. Raises InvariantError when there are not just as many as it declares."""
+    """Parse the commands of a group. Raise InvariantError if their number differs from the declared count."""
     size = len(group.data)
     commands, end = parse(group.data, 0, group.commands, size, size)
     if len(commands) != group.commands or end != size:

@@ -1,6 +1,6 @@
-"""What commands do to chosen keys, change by change: the matter of RAFT.WATCH.
+"""The change stream behind RAFT.WATCH: records each change that commands make to subscribed keys.
 
-It follows from the log alone, so every replica finds the same changes, and so does whoever applies the log again later.
+The stream depends on the log alone, so every replica, and any later replay of the log, produces the same changes.
 """
 
 from __future__ import annotations
@@ -18,29 +18,29 @@ if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
 
 SEARCHED_MAX: Final = 32
-"""The search takes longer with each name: beyond so many, all commands run one by one."""
+"""The most subscriptions for which commands are pre-filtered by a regex. Above it, all commands run one at a time."""
 SEARCHED_BYTES: Final = 64
-"""Of each name: to find too much does no harm."""
+"""The length to which each name is truncated for the pre-filter. False positives are harmless."""
 
 T = TypeVar("T")
 
 
 class Change(NamedTuple):
-    """A key, right after something has happened to it."""
+    """The state of a key immediately after a change."""
 
     database: int
     key: bytes
     cause: bytes
     """The name of the command in lower case, ``expired`` or ``evicted``."""
     kind: bytes
-    """As TYPE says it; ``none``: it is gone."""
+    """The key's type as TYPE reports it, or ``none`` if the key was removed."""
     value: bytes | None
-    """Of a string."""
+    """The value if the key is a string, otherwise None."""
     expires_ms: int | None
 
 
 class Interest(NamedTuple):
-    """In a key, or in all that begin so."""
+    """A subscription to one key, or to all keys with a prefix."""
 
     database: int
     name: bytes
@@ -48,7 +48,7 @@ class Interest(NamedTuple):
 
 
 class Interests(Generic[T]):
-    """Who wants to hear of a key: one look-up for each length that prefixes have, however many there are."""
+    """Maps keys to their subscribers. A lookup costs one dict access per distinct prefix length."""
 
     def __init__(self) -> None:
         self._of: dict[tuple[int, bytes, bool], dict[T, None]] = {}
@@ -56,14 +56,14 @@ class Interests(Generic[T]):
         self._names: re.Pattern[bytes] | None = None
 
     def add(self, who: T, interests: Iterable[Interest]) -> None:
-        """No interest comes twice."""
+        """Subscribe ``subscriber`` to ``interests``, which must not contain duplicates."""
         for one in interests:
             self._of.setdefault(one, {})[who] = None
             self._lengths[len(one.name)] += one.is_prefix
         self._changed()
 
     def remove(self, who: T, interests: Iterable[Interest]) -> None:
-        """What was added."""
+        """Remove subscriptions that were added with :meth:`add`."""
         for one in interests:
             del self._of[one][who]
             if not self._of[one]:
@@ -75,14 +75,14 @@ class Interests(Generic[T]):
         self._lengths, self._names = +self._lengths, None
 
     def of(self, database: int, key: bytes) -> dict[T, None]:
-        """All who are interested, each once."""
+        """Return the subscribers of a key, each once."""
         found = dict(self._of.get((database, key, False), ()))
         for length in self._lengths:
             found.update(self._of.get((database, key[:length], True), ()))
         return found
 
     def may_be_in(self, raw: Buffer) -> bool:
-        """False when these bytes certainly name no key of interest."""
+        """Return False only if the raw commands certainly mention no subscribed key."""
         if len(self._of) > SEARCHED_MAX:
             return True
         if self._names is None:
@@ -91,23 +91,23 @@ class Interests(Generic[T]):
 
 
 class Changes(Generic[T]):
-    """Observes a machine (:class:`raftkv.machine.runner.Observer`), and keeps what is of interest until it is taken."""
+    """An :class:`~raftkv.machine.runner.Observer` that buffers the changes to subscribed keys until they are taken."""
 
     def __init__(
         self, machine: StateMachine, interests: Interests[T],
         on_first: Callable[[], object] = lambda: None, on_gap: Callable[[], None] = lambda: None,
     ) -> None:  # fmt: skip
-        """``on_first``: there is something to be taken. ``on_gap``: a snapshot has skipped entries."""
+        """``on_first`` is called when the buffer becomes non-empty, and ``on_gap`` when a snapshot skips entries."""
         self._machine = machine
         self._interests = interests
         self._on_first = on_first
         self._on_gap = on_gap
         self._touched: dict[tuple[int, bytes], None] | None = None
-        """By the command that runs; None between commands."""
+        """The subscribed keys that the running command has changed. None between commands."""
         self._found: dict[int, list[Change]] = {}
 
     def take(self) -> dict[int, list[Change]]:
-        """What has happened since the last time, by entry."""
+        """Return and clear the buffered changes, grouped by log index."""
         found, self._found = self._found, {}
         return found
 

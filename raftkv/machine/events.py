@@ -1,7 +1,7 @@
-"""Keyspace notifications: what happened to which key, in Redis' words, from the commands that the log holds.
+"""Redis keyspace notifications, derived from the commands in the log.
 
-Each node tells its own clients while it applies the log, so nothing has to be sent between nodes. What a command did
-follows from its name and from the keys that it changed. While nobody wants to know, a command pays nothing.
+Each node notifies its own clients while it applies the log, so nothing is sent between nodes. The events of a command
+follow from its name and from the keys that it changed. While notifications are unused, they cost nothing.
 
 Source: https://redis.io/docs/latest/develop/use/keyspace-notifications/
 """
@@ -18,7 +18,7 @@ from raftkv.store.keyspace import Keyspace
 Tell: TypeAlias = Callable[[str, bytes, int, bytes], None]
 """Called with (class, event, database, key)."""
 Change: TypeAlias = tuple[int, bytes]
-"""Database and key."""
+"""A changed key: (database, key)."""
 
 GENERIC, STRING, LIST, SET, HASH, ZSET, STREAM, MODULE, EXPIRED, EVICTED = "g$lshztdxe"
 
@@ -51,16 +51,19 @@ _USUAL: Final = {
 _SILENT: Final = frozenset(
     b"CLEAR EVAL EVALSHA FCALL FLUSHALL FLUSHDB PFDEBUG RAFT.AS SWAPDB XACK XAUTOCLAIM XCLAIM XREADGROUP".split()
 )
-"""In scripts, each command tells by itself. Redis tells of consumers that the last three make, and of what XADD trims; that
-does not follow from the command."""
+"""Commands that emit no event of their own. In a script, each inner command emits its events.
+
+Redis also reports the consumers that XAUTOCLAIM, XCLAIM and XREADGROUP create, and trimming by XADD. Those events
+cannot be derived from the command alone.
+"""
 _STORES: Final = frozenset(b"BITOP EXPIRE EXPIREAT GEORADIUS GEORADIUSBYMEMBER PEXPIRE PEXPIREAT RESTORE SORT".split())
-"""Besides those that are called so."""
+"""Commands that, like the ``*STORE`` commands, emit only ``del`` if they leave the key absent."""
 _ENDS: Final = {b"LEFT": b"l", b"RIGHT": b"r"}
 
 
 @dataclass
 class Events:
-    """Of one node. Implements :class:`raftkv.machine.runner.Observer`."""
+    """Emits keyspace notifications on one node. Implements :class:`raftkv.machine.runner.Observer`."""
 
     keyspace: Callable[[], Keyspace]
     tell: Tell
@@ -70,22 +73,22 @@ class Events:
     def changed(self, database: int, key: bytes) -> None:
         if self._running:
             self._changed[database, key] = None
-        else:  # time has passed
+        else:  # a change between commands is an expiry
             self.tell(EXPIRED, b"expired", database, key)
 
     def replaced(self) -> None:
-        """A snapshot says what there is, not what happened."""
+        """Do nothing: installing a snapshot emits no events."""
 
     def concerns(self, _raw: object) -> bool:
         return True
 
     def begin(self) -> None:
-        """A command runs next."""
+        """Start collecting the keys that the next command changes."""
         self._running = True
         self._changed.clear()
 
     def end(self, context: Context, argv: Argv) -> None:
-        """It has run."""
+        """Emit the events for the command that has just run."""
         self._running = False
         name = argv[0].upper()
         if self._changed and name not in _SILENT:
@@ -121,7 +124,7 @@ Happened: TypeAlias = Iterator[tuple[str, bytes, Change]]
 
 
 def _only_stores(name: bytes) -> bool:
-    """Its result was empty: the key is gone, and nothing was stored."""
+    """Return whether the command emits only ``del`` when it leaves its key absent, as after an empty result."""
     return name.endswith(b"STORE") or name in _STORES
 
 
@@ -134,7 +137,7 @@ def _set(_events: Events, argv: Argv, changed: list[Change], _here: int) -> Happ
 
 
 def _mset(_events: Events, argv: Argv, _changed: list[Change], here: int) -> Happened:
-    for key in argv[1::2]:  # one that is there twice is set twice
+    for key in argv[1::2]:  # a key that is listed twice is set twice
         yield STRING, b"set", (here, key)
 
 

@@ -20,14 +20,16 @@ from raftkv.store.sizes import freeing_work
 from raftkv.versions import V4
 
 KEYS_BEFORE_V4: Final = 200
-"""Keys that an older entry removes from each database."""
+"""The number of keys that an entry of an older version removes from each database."""
 WORK_PER_ENTRY: Final = 512
-"""Shared by all databases. Removing a small key is one unit of work."""
+"""The expiry budget of one entry, shared by all databases. Removing a small key is one unit of work."""
 
 
 class Expiry:
-    """Removes the expired keys of one entry: call :meth:`before` its commands, and :meth:`after` them if
-    :attr:`has_backlog`. Both return how many keys they removed.
+    """Removes expired keys for one entry.
+
+    Call :meth:`before` ahead of the entry's commands, and :meth:`after` following them if :attr:`has_backlog`. Both
+    return the number of keys removed.
     """
 
     def __init__(self) -> None:
@@ -63,7 +65,7 @@ def _deadlines(keyspace: Keyspace) -> int:
 
 
 def _affordable(database: Database, work: int) -> list[bytes]:
-    """The first due keys that can be freed with this much work, and at least one."""
+    """Return the first due keys that can be freed with ``work`` units, and always at least one."""
     keys = database.due_keys(work)
     for count, value in enumerate(map(database.raw, keys), 1):
         work -= freeing_work(value)

@@ -1,7 +1,8 @@
-"""Victims for an entry that outgrows ``maxmemory`` while it is applied (:mod:`raftkv.machine.growth`).
+"""Chooses keys to evict when an entry outgrows ``maxmemory`` while it is applied (:mod:`raftkv.machine.growth`).
 
-Only the leader's orders can follow the uses of keys, which are local to each node. These victims follow from replicated
-state alone: keys that expire soonest under a ``volatile-`` policy, and else those of a random run of hash slots.
+LRU and LFU statistics are local to each node, so only evictions that the leader proposes can use them. These victims
+depend on replicated state alone: the keys that expire soonest under a ``volatile-`` policy, and otherwise the keys of
+consecutive hash slots from a random start.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from raftkv.store.slots import SLOTS
 
 
 def choose_victims(context: Context, wanted: int, *, expiring: bool) -> tuple[dict[int, list[bytes]], int]:
-    """Keys by database that take at least ``wanted`` bytes, or all that may go; and how many bytes they take."""
+    """Return victims by database that total at least ``wanted`` bytes (or all evictable keys), and their size."""
     databases = context.keyspace.databases
     victims: dict[int, list[bytes]] = {}
     freed = 0
@@ -34,7 +35,7 @@ def choose_victims(context: Context, wanted: int, *, expiring: bool) -> tuple[di
 def in_common_order(
     databases: list[Database], rng: Random, limit: int, *, expiring: bool
 ) -> Iterator[tuple[int, bytes]]:
-    """Database and name of the keys that may go, at least the first ``limit``. No node's own uses affect the order."""
+    """Yield at least the first ``limit`` evictable keys as (database, key), in the same order on every replica."""
     return _by_deadline(databases, limit) if expiring else _by_slot(databases, rng)
 
 

@@ -12,9 +12,9 @@ from raftkv.store.digest import scan
 
 
 def full_digest(machine: StateMachine) -> tuple[int, list[BadValue]]:
-    """64 bits that stand for everything that a snapshot holds, and the values that could not be digested.
+    """Return a 64-bit digest of everything that a snapshot holds, and the values that could not be digested.
 
-    It reads every value and trusts no cached digest or running sum, so it belongs in a forked child.
+    This reads every value and trusts no cached digest or running checksum, so call it in a forked child.
     """
     header = Staging()
     header.feed(next(machine.dump()))

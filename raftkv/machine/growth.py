@@ -1,12 +1,14 @@
-"""Keeps ``maxmemory`` within a log entry.
+"""Enforces ``maxmemory`` while a log entry is applied.
 
-The leader compares the real size of the data with the limit once per entry (:mod:`raftkv.server.memory`). That is enough
-for most commands, which add little more than their own bytes. But a short ``SETBIT`` or ``COPY`` can add half a gigabyte.
+The leader compares the real size of the data with the limit once per entry (:mod:`raftkv.server.memory`). That is
+enough for most commands, which add little more than their own bytes. But a short ``SETBIT`` or ``COPY`` can add half a
+gigabyte.
 
 Real sizes differ between replicas, so apply cannot use them. Instead every replica sums what such commands add, by the
-sizes of :mod:`raftkv.store.sizes`, in :attr:`GrowthLimit.grown`. The leader puts a *ceiling* for that sum into the log:
-its current value plus the free memory. Since the sum is cumulative, the ceiling also covers entries in flight. Above it,
-keys are evicted if the policy allows, and otherwise memory is full until the leader says that it is not.
+deterministic sizes of :mod:`raftkv.store.sizes`, in :attr:`GrowthLimit.grown`. The leader puts a *ceiling* for that sum
+into the log: its current value plus the free memory. Since the sum is cumulative, the ceiling also covers entries in
+flight. Above the ceiling, keys are evicted if the policy allows. Otherwise memory counts as full until the leader
+clears that flag.
 
 As in Redis, the check comes between commands, and never inside a script or a transaction.
 """
@@ -33,43 +35,43 @@ AMPLIFYING: Final = frozenset(
 )
 """Commands that can add far more than their own bytes. Their keys are measured before and after."""
 SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS".split())
-"""A script makes up its arguments, so its other writes count too, by their arguments."""
+"""A script can generate arbitrarily large arguments, so its other writes are counted too, by argument size."""
 RENAMES: Final = frozenset(b"MOVE RENAME RENAMENX".split())
-"""After these a key is gone, but its memory is not free."""
+"""Commands that remove a key without freeing its memory."""
 _NEEDING_ROOM: Final = AMPLIFYING | SCRIPTS
 TRACKED: Final = _NEEDING_ROOM | RENAMES
-"""None of these may run in :mod:`raftkv.fast`, which counts nothing."""
+"""All counted commands. None of them may run in :mod:`raftkv.fast`, which does no counting."""
 WORD_BYTES: Final = 48
-"""What an argument takes beside its bytes once it is stored."""
+"""The memory overhead of a stored argument, in addition to its bytes."""
 CHARGES_KEPT: Final = 16
-"""After a check only the newest charges can still be given back, so that the next check is cheap."""
+"""The number of recent charges that stay refundable after a check, so that the next check is cheap."""
 
 Run: TypeAlias = Callable[[Context, Sequence[Argv]], list[Reply]]
 Evict: TypeAlias = Callable[[Context, int], int]
-"""Evicts at least so many bytes if it can, the same keys on every replica. Returns how many bytes went."""
+"""Evicts at least the given bytes if possible, the same keys on every replica. Returns the bytes freed."""
 _Place: TypeAlias = tuple[Database, bytes]
 
 
 class GrowthLimit:
-    """Counts what commands add to the data, and acts above the ceiling.
+    """Counts the bytes that commands add to the data, and evicts or refuses writes above the ceiling.
 
-    ``runner`` runs transactions. ``on_full`` is called when no room can be made.
+    ``runner`` runs transactions. ``on_full`` is called when not enough memory can be freed.
     """
 
     def __init__(self, runner: Gate, on_full: Callable[[], None]) -> None:
         self._runner = runner
         self._on_full = on_full
         self.ceiling: int | None = None
-        """None: memory is not limited, and nothing is counted."""
+        """The limit for :attr:`grown`. None if memory is not limited, in which case nothing is counted."""
         self.grown = 0
         self._evict: Evict | None = None
         self._untracked = frozenset(name for name in TABLE if name.upper() not in TRACKED)
         self._depth = 0
-        """Of scripts and transactions."""
+        """The current nesting depth of scripts and transactions."""
         self._in_script = False
         self._index = 0
         self._charges: dict[_Place, int] = {}
-        """What entry ``_index`` has added to each key. Given back if the key was only temporary."""
+        """The bytes that entry ``_index`` has added to each key. They are refunded if the key was only temporary."""
 
     def set_ceiling(self, ceiling: int | None, evict: Evict | None = None) -> None:
         """Let :attr:`grown` rise to ``ceiling``."""
@@ -79,7 +81,7 @@ class GrowthLimit:
             self.grown = 0
 
     def concerns(self, context: Context, commands: Sequence[Argv]) -> bool:
-        """Whether any of these commands may have to be counted."""
+        """Return whether any of the commands may have to be counted."""
         return (
             self.ceiling is not None
             and context.version >= V4
@@ -88,20 +90,20 @@ class GrowthLimit:
 
     # ------------------------------------------------------------ between commands
     def admit(self, context: Context, commands: Sequence[Argv]) -> None:
-        """Before a command or a transaction: make room if it may need much.
+        """Free memory before a command or transaction that may add a lot of data.
 
-        Other commands evict nothing. They leave that to the leader, which knows which keys are in use.
+        Other commands evict nothing. They leave eviction to the leader, which knows which keys are in use.
         """
         if self._is_above(context, commands):
             self._enforce(context)
 
     def settle(self, context: Context, commands: Sequence[Argv]) -> None:
-        """After a command or a transaction: refuse further writes at once if nothing may be evicted."""
+        """After a command or transaction, mark memory as full if the ceiling is exceeded and nothing may be evicted."""
         if self._evict is None and self._is_above(context, commands):
             self._enforce(context)
 
     def run_atomically(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        """Have the runner run a transaction, with no check between its commands."""
+        """Run a transaction with no memory check between its commands."""
         self._depth += 1
         try:
             replies = self._runner.run(context, commands)
@@ -111,7 +113,10 @@ class GrowthLimit:
         return replies
 
     def _is_above(self, context: Context, commands: Sequence[Argv]) -> bool:
-        """Only tracked commands may lead to a check: another replica may run the others without coming here."""
+        """Return whether the ceiling is exceeded and the commands may trigger a check.
+
+        Only tracked commands may trigger one, because another replica may run the rest on the fast path.
+        """
         if self.ceiling is None or self.grown <= self.ceiling or self._depth or context.full or context.version < V4:
             return False
         return any(argv[0].upper() in _NEEDING_ROOM for argv in commands)
@@ -123,14 +128,14 @@ class GrowthLimit:
     def _enforce(self, context: Context) -> None:
         self._refund(context)
         if self._excess > 0 and self._evict is not None:
-            self._charges.clear()  # or a victim would be given back twice
+            self._charges.clear()  # or a victim would be refunded twice
             self.grown -= self._evict(context, self._excess)
         if self._excess > 0:
             context.full = True
             self._on_full()
 
     def _refund(self, context: Context) -> None:
-        """Take back what was charged for keys that were deleted or overwritten since, by commands that are not counted."""
+        """Refund the charges for keys that uncounted commands have since deleted or overwritten."""
         remaining = []
         for (database, key), charged in self._charges_of(context).items():
             value = database.raw(key)
@@ -141,14 +146,14 @@ class GrowthLimit:
         self._charges = dict(remaining[-CHARGES_KEPT:])
 
     def _charges_of(self, context: Context) -> dict[_Place, int]:
-        if self._index != context.index:  # a snapshot has none of them, so they must not outlive their entry
+        if self._index != context.index:  # snapshots hold no charges, so they must not outlive their entry
             self._index = context.index
             self._charges.clear()
         return self._charges
 
     # ------------------------------------------------------------ counting
     def measure(self, run: Run, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        """``run`` the commands, and count what they add."""
+        """Execute the commands with ``run``, and count the bytes that they add."""
         replies: list[Reply] = []
         for argv in commands:
             name = argv[0].upper()
@@ -204,7 +209,7 @@ class GrowthLimit:
 
 
 class _CountingGate:
-    """Takes the commands of a script to :meth:`GrowthLimit.measure`, where no other gate does."""
+    """Routes the commands of a script to :meth:`GrowthLimit.measure` when the context has no other gate."""
 
     __slots__ = ("_limit", "_run")
 
@@ -216,7 +221,7 @@ class _CountingGate:
 
 
 def _places(context: Context, argv: Argv) -> list[_Place]:
-    """The keys that a command may write."""
+    """Return the keys that a command may write, each with its database."""
     try:
         command = lookup(argv)
         keys = command.keys_of(argv)
@@ -229,9 +234,10 @@ def _places(context: Context, argv: Argv) -> list[_Place]:
 
 
 def _sketch(database: Database, key: bytes) -> tuple[int, Any]:
-    """Enough to tell later how a key has grown: containers are replaced whole, and are only measured if they were.
+    """Return a key's direct size and, for a container, the value, from which its growth can be computed later.
 
-    A string is not held, because a second reference would make ``SETBIT`` copy it.
+    These commands replace containers as a whole, so elements are measured only if the object changed. A string is not
+    returned, because a second reference would make ``SETBIT`` copy it.
     """
     value = database.raw(key)
     return direct_bytes(key, value), value if is_container(value) else None

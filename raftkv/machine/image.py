@@ -1,11 +1,11 @@
-"""A state machine's state as a snapshot holds it, and a second one that is built of it beside the one that serves.
+"""The snapshot format of the state machine, and incremental loading of a snapshot beside the live state.
 
-The stream is u32 length (big-endian), so many bytes of msgpack (:class:`State`), and the keyspace
+The stream consists of a u32 length (big-endian), that many bytes of msgpack (:class:`SnapshotHeader`), and the keyspace
 (:mod:`raftkv.store.dump`).
 
-To load a million keys takes a second or two. A node that receives a snapshot builds its state as the pieces come, each
-in a few milliseconds, and serves what it had until :meth:`raftkv.machine.machine.StateMachine.adopt` puts one into the
-place of the other. Meanwhile it holds both: that is what it costs.
+Loading a million keys takes a second or two. So a node that receives a snapshot builds the new state as the chunks
+arrive, a few milliseconds each, and serves its old state until :meth:`raftkv.machine.machine.StateMachine.adopt` swaps
+them. The cost is that it holds both states in memory meanwhile.
 """
 
 from __future__ import annotations
@@ -23,16 +23,17 @@ from raftkv.versions import LATEST, V1, V2, V3
 
 HEADER_BYTES: Final = 4
 VERSION: Final = 6
-"""Of what a snapshot holds besides the keyspace: 1 had no alarms, 2 no eventual databases, 3 neither scripts nor waiting
-clients, 4 no parts, 5 no cluster version. Below cluster version 4 an older format is written, which older releases read."""
+"""The newest header format. Format 2 added alarms, 3 eventual databases, 4 scripts and blocked clients, 5 components,
+and 6 the cluster version. Below cluster version 4 an older format is written, which older releases can read.
+"""
 _FIELDS: Final = {2: 7, 3: 8, 4: 11, 5: 12, 6: 13}
-"""How many fields of a state each of those has."""
+"""The number of header fields in each format."""
 _FORMATS: Final = {V1: 2, V2: 4, V3: 5}
-"""The format that stands for a cluster version that has no field of its own."""
+"""The header format that implies each cluster version that predates the ``cluster_version`` field."""
 
 
 class State(msgspec.Struct, array_like=True):
-    """What a snapshot holds besides the keyspace."""
+    """All replicated state in a snapshot other than the keyspace."""
 
     version: int
     index: int
@@ -40,22 +41,22 @@ class State(msgspec.Struct, array_like=True):
     sessions: list[tuple[bytes, int, int, int, list[tuple[int, bytes, bytes]]]]
     watches: list[tuple[int, bytes, int, int, bool]]
     audit_round: int
-    """Follows from ``index``; written because these formats have it."""
+    """Derived from ``index``. It is written only because the format has the field."""
     alarms: list[tuple[str, str, str, int]] = []
     eventual: list[int] = []
-    """Numbers of databases."""
+    """The numbers of the eventual databases."""
     scripts: list[tuple[bytes, bytes, bool]] = []
-    """SHA-1, text, and whether it only came with EVAL."""
+    """The SHA-1 and source of each script, and whether it was loaded only by EVAL."""
     functions: list[tuple[bytes, bytes]] = []
-    """Name and text of each library."""
+    """The name and source of each function library."""
     waiting: list[Packed] = []
     parts: dict[bytes, bytes] = {}
-    """By name (:mod:`raftkv.machine.parts`). Older releases would silently drop a name that they do not know."""
+    """Component states by name (:mod:`raftkv.machine.parts`). Older releases would silently drop an unknown name."""
     cluster_version: int = V1
 
 
 def encode_state(state: State) -> bytes:
-    """The beginning of the stream."""
+    """Encode the length-prefixed header with which a snapshot begins."""
     version = max(_FORMATS.get(state.cluster_version, VERSION), _format_of_content(state))
     head = msgspec.msgpack.encode((version, *msgspec.structs.astuple(state)[1 : _FIELDS[version]]))
     return len(head).to_bytes(HEADER_BYTES, "big") + head
@@ -68,20 +69,20 @@ def _format_of_content(state: State) -> int:
 
 
 class Staging:
-    """A state that is being loaded."""
+    """A snapshot that is being loaded beside the live state."""
 
     def __init__(self) -> None:
         self._head = bytearray()
         self._loading = Loading()
         self.state: State | None = None
-        """Known once its bytes were fed."""
+        """The snapshot's header, or None until all its bytes have been fed."""
         self.keyspace = Keyspace()
-        """Complete after :meth:`finish`; the one that was replaced after it was adopted."""
+        """The loaded keyspace after :meth:`finish`. Once the snapshot is adopted, the old keyspace that it replaced."""
 
     def feed(self, chunk: bytes) -> None:
-        """The next bytes of the stream, cut anywhere.
+        """Consume the next bytes of the stream, which may be split anywhere.
 
-        Raises InvariantError when they are damaged or of another version.
+        Raises InvariantError if they are damaged or of an unsupported version.
         """
         if self.state is not None:
             self._loading.feed(chunk)
@@ -94,7 +95,7 @@ class Staging:
             self._head.clear()
 
     def finish(self) -> None:
-        """The stream has ended. Raises InvariantError when it ends too early."""
+        """Complete loading at the end of the stream. Raise InvariantError if the stream is truncated."""
         if self.state is None:
             msg = f"snapshot ends inside its header, after {len(self._head)} bytes"
             raise InvariantError(msg)
@@ -103,12 +104,12 @@ class Staging:
             self.state.cluster_version = _implied_cluster_version(self.state, self.keyspace)
 
     def release(self, slots: int) -> bool:
-        """Free a part of the keyspace that was replaced; False when nothing is left of it."""
+        """Free part of the replaced keyspace. Return False when nothing is left."""
         return self.keyspace.release(slots)
 
 
 def _implied_cluster_version(state: State, keyspace: Keyspace) -> int:
-    """The lowest cluster version under which a snapshot of formats 1 to 5 can have been written."""
+    """Return the lowest cluster version under which a snapshot of formats 1 to 5 can have been written."""
     if state.version >= _FORMATS[V3] or keyspace.has_documents:
         return V3
     return V2 if state.version > _FORMATS[V1] or keyspace.has_streams else V1
@@ -117,7 +118,7 @@ def _implied_cluster_version(state: State, keyspace: Keyspace) -> int:
 def _decode(head: bytes) -> State:
     try:
         state = msgspec.msgpack.decode(head, type=State)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:  # the latter for text that is no UTF-8
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:  # the latter for invalid UTF-8
         msg = f"snapshot header is damaged: {error}"
         raise InvariantError(msg) from error
     if not 1 <= state.version <= VERSION:

@@ -1,9 +1,9 @@
 """Applies log entries to the keyspace. The same entries give the same state and replies on every replica.
 
-Nothing here reads a clock or draws a random number of its own: time is the entry's stamp (which never goes back), and
-randomness comes from a generator seeded by the entry's index. A :class:`~raftkv.errors.CommandError` is an answer; any
-other exception leaves :meth:`StateMachine.apply` as an :class:`~raftkv.errors.ApplyFailedError`, after which the state
-must be discarded and rebuilt (:mod:`raftkv.consensus.apply_recovery`).
+Apply reads no clock and no random source: time is the entry's timestamp (which never goes back), and randomness comes
+from a generator seeded by the entry's index. A :class:`~raftkv.errors.CommandError` is an ordinary reply. Any other
+exception leaves :meth:`StateMachine.apply` as an :class:`~raftkv.errors.ApplyFailedError`, after which the state must
+be discarded and rebuilt (:mod:`raftkv.consensus.apply_recovery`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from random import Random
 from typing import Final, TypeAlias
 
 import raftkv.access.scripts
-import raftkv.commands  # noqa: F401 -- both fill the table
+import raftkv.commands  # noqa: F401 -- both imports register commands
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context, Monitor, Publish, Refused
 from raftkv.errors import HOUSEKEEPING, ApplyFailedError, CommandError, InvariantError, Position
@@ -66,13 +66,16 @@ from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.versions import V1, V4
 
 SESSION_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
-"""A session's reply is encoded and kept on every replica; a larger one is answered with an error instead."""
+"""The largest reply that a session stores, as every replica encodes and keeps it. A larger one becomes an error."""
 
 GroupResult: TypeAlias = object
-"""PLAIN: list of replies. TXN: one reply. RUN: (RESP2, RESP3) bytes or an error. OPEN: the id. WATCH, TICK:
-the index. WAITING: the index, or how many it concerned. ALARM: how many came or went.
-MODES: how many databases are eventual, or an error. ORDER: the part's reply.
-FORWARDED: the results of its groups, or why they were skipped."""
+"""The result of applying one group, by kind.
+
+PLAIN: a list of replies. TXN: one reply. RUN: (RESP2, RESP3) bytes or an error. OPEN: the session ID. WATCH, TICK: the
+log index. WAITING: the log index, or the number of clients affected. ALARM: the number of alarms raised or cleared.
+MODES: the number of eventual databases, or an error. ORDER: the component's reply. FORWARDED: the results of the nested
+groups, or the reason why they were skipped.
+"""
 
 
 def _nothing() -> None:
@@ -80,21 +83,21 @@ def _nothing() -> None:
 
 
 class StateMachine:
-    """Sixteen databases, client sessions, watches, waiting clients, alarms."""
+    """The replicated state machine: sixteen databases, client sessions, watches, blocked clients and alarms."""
 
     def __init__(self, *, digest_interval: int = 4096, answers_all: bool = True) -> None:
-        """``answers_all`` is False where nobody looks at the replies of an entry that was not prepared here."""
+        """Pass ``collect_replies=False`` if only the replies of entries prepared on this node are needed."""
         self.keyspace = Keyspace()
         self.sessions = Sessions()
         self.watches = Watches(self.keyspace)
         self.index = 0
-        """The last entry applied here (the engine's own entries do not count)."""
+        """The index of the last entry applied. The Raft engine's internal entries do not count."""
         self.stamp_ms = 0
-        """The newest stamp applied: time as the state sees it."""
+        """The newest entry timestamp applied, which is the state machine's current time."""
         self.cluster_version = V1
         """The highest version of any entry applied (:mod:`raftkv.versions`)."""
         self.native_locks = False
-        """The cluster ran release 7ed8c9e (:mod:`raftkv.server.writes.lineage`)."""
+        """Whether the cluster once ran release 7ed8c9e (:mod:`raftkv.server.writes.lineage`)."""
         self._digest = StateDigest(self.keyspace)
         self.audit = Audit(self._digest, digest_interval)
         self._expiry = Expiry()
@@ -103,14 +106,14 @@ class StateMachine:
         self.runner = Runner()
         self.waiting = Waiting(self.keyspace, self.runner, self.sessions)
         self.on_alarms: Callable[[], None] = _nothing
-        """Called when there are other alarms than before."""
+        """Called when the set of alarms may have changed."""
         self._note_alarms()
         self.eventual: tuple[int, ...] = ()
-        """Databases that are not here (:mod:`raftkv.machine.modes`)."""
+        """The numbers of the eventual databases, which are stored elsewhere (:mod:`raftkv.machine.modes`)."""
         self.on_modes: Callable[[], None] = _nothing
-        """Called when there are more of them."""
+        """Called when the set of eventual databases may have changed."""
         self.publish: Publish | None = None
-        """Tells this node's subscribers what scripts publish: every node runs them."""
+        """Delivers a script's PUBLISH to this node's subscribers only, since every node runs the script."""
         self.refused: Refused | None = None
         self.monitor: Monitor | None = None
         self.users = Users()
@@ -123,7 +126,7 @@ class StateMachine:
         self.parts[ORIGINS] = self.origins = Origins(self._run_group)
         self._group: Group | None = None
         self._ordinal = -1
-        """The group being applied, and its place in the entry. Groups nested in a FORWARDED group count too."""
+        """The group being applied, and its position in the entry. Groups nested in a FORWARDED group count too."""
         self._prepared: dict[int, tuple[bytes, Sequence[Sequence[Asker]]]] = {}
 
     def _note_alarms(self) -> None:
@@ -132,19 +135,20 @@ class StateMachine:
 
     @property
     def refusal(self) -> CommandError | None:
-        """The answer to commands that may take space, while an alarm stands against them."""
+        """The error for commands that may use space while a NOSPACE alarm is active, otherwise None."""
         return self.runner.refusal
 
     # ------------------------------------------------------------ apply
     def prepare(self, entry: bytes, askers: Sequence[Sequence[Asker]]) -> None:
-        """Keep who waits for the replies of ``entry``, group by group, for when it is applied.
+        """Register the requests that await the replies of ``entry``, one sequence per group.
 
-        Until :meth:`forget`: what is applied may be another copy of it, read from the log, or nothing.
+        They are kept until :meth:`forget`, because the entry may be applied from another copy read from the log, or
+        never.
         """
         self._prepared[id(entry)] = (entry, askers)
 
     def forget(self, entry: bytes) -> None:
-        """The outcome of a prepared entry is known."""
+        """Drop the requests of a prepared entry whose outcome is known."""
         self._prepared.pop(id(entry), None)
 
     def apply(
@@ -154,12 +158,12 @@ class StateMachine:
         aborted: Sequence[Position] = (),
         on_step: Callable[[Position], None] | None = None,
     ) -> list[GroupResult]:
-        """Apply one entry; one result for each of its groups.
+        """Apply one entry and return one result for each of its groups.
 
-        The commands at the ``aborted`` positions are answered with an error. With ``on_step``, commands run one at a
-        time and their positions are reported first.
+        The commands at the ``aborted`` positions get an error reply. With ``on_step``, commands run one at a time and
+        each position is reported before its command runs.
 
-        Raises InvariantError, with the state unchanged, when the entry cannot be read or comes again. Raises
+        Raises InvariantError, with the state unchanged, if the entry cannot be decoded or was already applied. Raises
         ApplyFailedError for any other failure.
         """
         before = self.index
@@ -187,7 +191,7 @@ class StateMachine:
     def _stepper(
         self, entry: bytes, aborted: Sequence[Position], on_step: Callable[[Position], None] | None
     ) -> Stepper | None:
-        """None if the entry can take the fast path after all."""
+        """Return a stepper for the entry, or None if it can take the fast path after all."""
         quarantine = self.quarantine
         quarantine.collect(self.stamp_ms)
         if aborted:
@@ -203,7 +207,7 @@ class StateMachine:
         return words[0] == RECEIPTS and words[1] in self.receipts.by_name
 
     def _locate(self) -> Position | None:
-        """The position of the command that raised, if the runner saw it and no other command has the same words."""
+        """Return the position of the command that raised, if the runner saw it and it is unique in its group."""
         failed, group = self.runner.failed, self._group
         if failed is None or group is None or group.kind not in {PLAIN, TXN}:
             return None
@@ -221,14 +225,14 @@ class StateMachine:
             self._pass_time()
         prepared = self._prepared.get(id(entry))
         known = prepared[1] if prepared is not None and prepared[0] is entry else None
-        # Another copy of an entry that was prepared here may have to be answered, too.
+        # Another copy of an entry that was prepared here may need replies too.
         answers = self._answers_all or bool(self._prepared)
         gate = None if self.refusal is None and not runner.observers else runner
         context = Context(self.keyspace, 0, self.index, None, gate, entry[1], self.publish, self.refused)
         context.full, context.monitor = runner.full, self.monitor
         context.native_locks = self.native_locks and self.cluster_version == V1
         if runner.serve is not None and keeps_house:
-            runner.serve(context)  # whose key has expired
+            runner.serve(context)  # clients blocked on a key that has expired
         results = [
             self._run_group(context, group, None if known is None else known[place], answers)
             for place, group in enumerate(found)
@@ -263,7 +267,7 @@ class StateMachine:
         return None
 
     def confirm_abort(self, index: int) -> bool:
-        """Apply an abort record for entry ``index``. False if this state was built without honouring it."""
+        """Apply an abort record for entry ``index``. Return False if this state was built without honouring it."""
         return self.quarantine.confirm(index)
 
     def _pass_time(self) -> None:
@@ -278,10 +282,10 @@ class StateMachine:
             self.waiting.pass_time(now_ms)
 
     def examine(self, group: Group) -> list[Argv] | None:
-        """The commands of a group that another node made, before it gets into the log; None if all are usual ones,
-        into which nobody has to look.
+        """Validate a group from another node before it enters the log, and return its commands.
 
-        Raises InvariantError for what would stop every replica at the same entry.
+        Return None if all of them are fast-path commands, which need no further checks. Raise InvariantError for a
+        group that would halt every replica when applied.
         """
         databases = (group.database, *(watched.database for watched in group.watches))
         if max(databases) >= DATABASES or group.kind == FORWARDED:  # only the leader wraps groups
@@ -389,7 +393,7 @@ class StateMachine:
             else self.runner.run(context, commands)[0]
         )
         if exceeds((reply,), SESSION_REPLY_BYTES_MAX):
-            # Encoding it could take more memory than there is, on every replica at the same entry.
+            # Encoding the reply could exhaust memory on every replica at the same entry.
             reply = CommandError(
                 f"the command was applied, but a session does not keep replies above {SESSION_REPLY_BYTES_MAX} bytes; "
                 "read large values without a session"
@@ -399,8 +403,10 @@ class StateMachine:
         return encoded
 
     def begin_anew(self) -> None:
-        """Another cluster begins with this data: sessions and watches were promises about the old one's history, its
-        clients wait no more, and its alarms speak of the old one's disks, whose nodes will never clear them.
+        """Drop the state that is tied to the old cluster, so that a new cluster can start from this data.
+
+        Sessions and watches refer to the old log, the blocked clients are gone, and the old nodes will never clear
+        their alarms.
         """
         self.alarms = Alarms()
         self._note_alarms()
@@ -414,10 +420,10 @@ class StateMachine:
 
     # ------------------------------------------------------------ reads
     def reading(self, now_ms: int, rng: Random) -> Context:
-        """A context for commands that do not write. ``now_ms`` decides what has expired.
+        """Return a context for read-only commands. ``now_ms`` decides which keys have expired.
 
-        Replies hold only while :attr:`Keyspace.met_ms` is not above :attr:`stamp_ms`: else they rest on a moment that
-        the log has not passed, and a write that is on its way may still come before it.
+        Replies are valid only while :attr:`Keyspace.met_ms` is not above :attr:`stamp_ms`. Otherwise they depend on a
+        time that the log has not reached, and a write in flight may still be ordered before that time.
         """
         self.keyspace.now_ms = max(self.stamp_ms, now_ms)
         self.keyspace.met_ms = 0
@@ -426,47 +432,50 @@ class StateMachine:
         return Context(self.keyspace, 0, self.index, rng, gate, refused=self.refused, monitor=self.monitor)
 
     def run(self, context: Context, database: int, commands: Sequence[Argv]) -> list[Reply]:
-        """Run commands that do not write, on the state as it is."""
+        """Run read-only commands on the current state."""
         context.db_index = database
         return self.runner.run(context, commands)
 
     def read(self, database: int, commands: Sequence[Argv], now_ms: int, rng: Random) -> list[Reply]:
-        """:meth:`reading` and :meth:`run` in one."""
+        """Run read-only commands in a new :meth:`read_context`."""
         return self.run(self.reading(now_ms, rng), database, commands)
 
     @property
     def next_expiry_ms(self) -> int | None:
-        """A lower bound of when the next key expires, or a client has waited long enough; None when none does."""
+        """A lower bound on the time of the next key expiry or blocking timeout, or None if there is none."""
         due = [self.quarantine.next_expiry_ms]
         if not self.quarantine.refuses(HOUSEKEEPING_COMMAND):
             due += [self.waiting.next_expiry_ms, *(one.next_expiry_ms for one in self.keyspace.expiring())]
         return min((one for one in due if one is not None), default=None)
 
     def digest(self) -> tuple[str, int]:
-        """(digest of the whole state as hex, index of the entry it stands at). Costs what changed since the last."""
+        """Return the hex digest of the whole state and its log index. The cost depends on what changed since the last
+        call.
+        """
         return self._digest.full(), self.index
 
-    # ------------------------------------------------------------ who hears of changes
+    # ------------------------------------------------------------ change listeners
     def listen(self, listener: Listener, *, wanted: bool) -> None:
-        """Tell of changes from now on, or no more. Writes take the longer way for as long as somebody listens."""
+        """Add or remove a listener for key changes. Writes take a slower path while any listener is registered."""
         others = [one for one in self.watches.listeners if one is not listener]
         self.watches.listeners = [*others, listener] if wanted else others
         self.watches.hook()
 
     def observe(self, observer: Observer, *, wanted: bool) -> None:
-        """:meth:`listen`, with the commands that make the changes."""
+        """Add or remove an observer: a listener that is also notified of the commands that cause the changes."""
         self.listen(observer, wanted=wanted)
         others = [one for one in self.runner.observers if one is not observer]
         self.runner.observers = [*others, observer] if wanted else others
 
-    # ------------------------------------------------------------ copies in Redis' form
+    # ------------------------------------------------------------ RDB export
     def rdb(
         self, facts: dict[str, str], *, empty: bool = False, functions: bool = False,
         others: Mapping[int, Database] | None = None, modules: bool = True,
     ) -> Iterator[bytes]:  # fmt: skip
-        """All databases as an RDB file, in chunks; ``empty`` is one without a key. ``others`` stand in the place of these.
+        """Yield all databases as an RDB file, in chunks. With ``empty``, the file has no keys.
 
-        With ``functions`` it is for Redis 7 and what came later.
+        ``others`` replaces databases by number. With ``functions``, the file includes function libraries and needs
+        Redis 7 or later.
         """
         self.keyspace.now_ms = self.stamp_ms
         found = others or {}
@@ -476,7 +485,7 @@ class StateMachine:
 
     # ------------------------------------------------------------ snapshots
     def dump(self) -> Iterator[bytes]:
-        """The whole state, in chunks."""
+        """Yield a snapshot of the whole state, in chunks."""
         yield encode_state(self._state())
         self.keyspace.now_ms = self.stamp_ms  # and not the time of the last read, which no other replica knows
         yield from dump(self.keyspace)
@@ -498,7 +507,7 @@ class StateMachine:
         )  # fmt: skip
 
     def load(self, chunks: Iterable[bytes]) -> None:
-        """Become the state that :meth:`dump` wrote. Raises InvariantError when it is damaged or of another version."""
+        """Replace the state with a snapshot from :meth:`dump`. Raise InvariantError if it is damaged or unsupported."""
         staging = self.stage()
         for chunk in chunks:
             staging.feed(chunk)
@@ -507,11 +516,11 @@ class StateMachine:
 
     @staticmethod
     def stage() -> Staging:
-        """A state beside this one, to be fed with what :meth:`dump` wrote, and finished."""
+        """Return an empty staged snapshot, to be fed the output of :meth:`dump` and then finished."""
         return Staging()
 
     def adopt(self, staging: Staging) -> None:
-        """Become the finished state of ``staging``, which gets this one's keyspace, to be released."""
+        """Swap in a finished staged snapshot. ``staging`` receives the old keyspace, which the caller must release."""
         state, keyspace = staging.state, staging.keyspace
         assert state is not None
         staging.keyspace, self.keyspace = self.keyspace, keyspace
@@ -542,7 +551,9 @@ class StateMachine:
 
     # ------------------------------------------------------------ after a failed apply
     def discard(self) -> Staging:
-        """Give up the half-changed data, to be released by the caller. Users and settings stay in force."""
+        """Detach the half-changed keyspace and return it for the caller to release. Users and settings stay
+        in force.
+        """
         staging = Staging()
         staging.keyspace, self.keyspace = self.keyspace, staging.keyspace
         self._digest = StateDigest(self.keyspace)
@@ -554,17 +565,17 @@ class StateMachine:
 
     @classmethod
     def for_replay(cls) -> StateMachine:
-        """An empty machine that takes no digests and encodes no replies."""
+        """Return an empty machine that computes no digests and encodes no replies."""
         return cls(digest_interval=0, answers_all=False)
 
     def scratch(self) -> StateMachine:
-        """An empty machine without listeners, which reads old entries as this one does."""
+        """Return an empty machine without listeners that interprets old entries as this machine does."""
         made = StateMachine.for_replay()
         made.native_locks = self.native_locks
         return made
 
     def take_over(self, scratch: StateMachine) -> None:
-        """Become the state of ``scratch``, which must not be used afterwards."""
+        """Replace this machine's state with that of ``scratch``, which must not be used afterwards."""
         staging = Staging()
         staging.state, staging.keyspace = scratch._state(), scratch.keyspace
         self.adopt(staging)

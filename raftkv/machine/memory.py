@@ -1,15 +1,15 @@
-"""What all replicas know of memory: the settings that CONFIG SET has changed, and whether it is full.
+"""The replicated memory state: the settings changed by CONFIG SET, and whether memory is full.
 
-Replicas differ in what their keys take and in which were read, so none goes by that while it applies an entry. The
-leader decides before (:mod:`raftkv.server.memory`), and writes orders into the log (:mod:`raftkv.machine.parts`):
+Key sizes and access statistics differ between replicas, so apply must not depend on them. The leader decides in advance
+(:mod:`raftkv.server.memory`) and writes control commands to the log (:mod:`raftkv.machine.parts`):
 
 ==================================  ====================================================================================
-``SET name value ...``              settings for all nodes; an empty value gives each its own again
-``EVICT revision ANY|EXPIRING key   remove these keys, or those of them that still have a deadline. Void when settings
-...``                               have changed since they were chosen
-``FULL 1|0``                        refuse commands that may take memory, or run them again
-``CEILING revision [bytes NONE|ANY  the ceiling of :mod:`raftkv.machine.growth`, and which keys may be evicted above it;
-|EXPIRING]``                        or no ceiling. Void like ``EVICT``
+``SET name value ...``              set cluster-wide settings; an empty value restores each node's local setting
+``EVICT revision ANY|EXPIRING key   remove these keys, or only those that still have a TTL. Ignored if the settings
+...``                               have changed since the keys were chosen
+``FULL 1|0``                        start or stop refusing commands that may use memory
+``CEILING revision [bytes NONE|ANY  set or remove the ceiling of :mod:`raftkv.machine.growth`, and which keys may be
+|EXPIRING]``                        evicted above it. Ignored under the same condition as ``EVICT``
 ==================================  ====================================================================================
 """
 
@@ -38,22 +38,22 @@ EXPIRING: Final = b"EXPIRING"
 
 
 def setting(values: Mapping[str, str]) -> Group:
-    """The order to change settings; its reply is the index of its entry."""
+    """Build the group that changes memory settings. Its result is the index of its entry."""
     return order(MEMORY, b"SET", *(word.encode() for pair in values.items() for word in pair))
 
 
 def evicting(database: int, keys: Sequence[bytes], revision: int, *, expiring: bool) -> Group:
-    """The order to evict; its reply is how many keys went."""
+    """Build the group that evicts keys. Its result is the number of keys removed."""
     return order(MEMORY, b"EVICT", b"%d" % revision, EXPIRING if expiring else ANY, *keys, database=database)
 
 
 def filling(*, full: bool) -> Group:
-    """The order to refuse what may take memory, or to do so no more."""
+    """Build the group that starts or stops refusing commands that may use memory."""
     return order(MEMORY, b"FULL", b"%d" % full)
 
 
 def capping(revision: int, ceiling: int | None, evictable: bytes = NONE) -> Group:
-    """The order to limit growth within entries, or to do so no more. ``evictable`` is NONE, ANY or EXPIRING."""
+    """Build the group that sets or removes the growth ceiling. ``evictable`` is NONE, ANY or EXPIRING."""
     words = () if ceiling is None else (b"%d" % ceiling, evictable)
     return order(MEMORY, b"CEILING", b"%d" % revision, *words)
 
@@ -62,31 +62,33 @@ class _Packed(msgspec.Struct, array_like=True):
     settings: dict[bytes, bytes]
     full: bool
     growth: tuple[int, int, bytes] | None = None
-    """Ceiling, what has grown, and which keys may be evicted. Left out while there is no ceiling, as older nodes expect."""
+    """The ceiling, the growth so far, and which keys may be evicted. Omitted without a ceiling, as older
+    nodes expect.
+    """
 
 
 class Memory:
-    """Implements :class:`raftkv.machine.parts.Part`."""
+    """The replicated memory settings, full flag and growth ceiling. Implements :class:`raftkv.machine.parts.Part`."""
 
     def __init__(self, runner: Runner) -> None:
         self._runner = runner
         self.settings: dict[bytes, bytes] = {}
         self.revision = 0
-        """Stands for the settings."""
+        """A hash of the settings, or 0 if there are none."""
         self.evictable = NONE
         """Which keys may be evicted above the ceiling."""
         self.evicted_keys = 0
-        """By this process."""
+        """The number of keys that this process has evicted."""
         self.on_settings: Callable[[], None] = lambda: None
 
     @property
     def full(self) -> bool:
-        """Commands that may take memory are refused."""
+        """Whether commands that may use memory are refused."""
         return self._runner.full
 
     @property
     def headroom(self) -> int | None:
-        """How much more commands may add before the ceiling is reached; None without one."""
+        """The bytes that commands may add before the ceiling is reached, or None without a ceiling."""
         growth = self._runner.growth
         return None if growth.ceiling is None else growth.ceiling - growth.grown
 
@@ -116,7 +118,7 @@ class Memory:
                 revision_before = self.revision
                 self._set(self.settings | dict(zip(pairs[::2], pairs[1::2], strict=True)))
                 if self.revision != revision_before:
-                    self._cap(None)  # it followed from the old limit and policy
+                    self._cap(None)  # the ceiling was derived from the old limit and policy
                 return context.index
         raise CommandError(f"no order about memory begins with {[word[:32] for word in words[:3]]}")
 
@@ -139,7 +141,7 @@ class Memory:
         return freed
 
     def _evict(self, context: Context, keys: list[bytes]) -> int:
-        """To observers this is a command of the name EVICTED."""
+        """Delete keys and return how many existed. Observers see this as a command named EVICTED."""
         runner = self._runner
         for one in runner.observers:
             one.begin()
@@ -163,7 +165,7 @@ class Memory:
         try:
             state = msgspec.msgpack.decode(packed, type=_Packed) if packed else _Packed({}, full=False)
         except msgspec.DecodeError as error:
-            msg = f"snapshot is damaged where it speaks of memory: {error}"
+            msg = f"the memory state of the snapshot is damaged: {error}"
             raise InvariantError(msg) from error
         self._runner.fill(full=state.full)
         ceiling, self._runner.growth.grown, evictable = state.growth or (None, 0, NONE)

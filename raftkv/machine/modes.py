@@ -1,7 +1,7 @@
-"""Which databases are eventual: replicated, so that no two nodes differ about it.
+"""The replicated record of which databases are eventual, so that all nodes agree on each database's mode.
 
-The state machine holds nothing of them; whoever asks it for their keys all the same gets an error. The form in a log entry:
-a group of kind MODES, whose command is ``EVENTUAL number ...``.
+The state machine holds no data of an eventual database, and accessing one through it is an error. In a log entry, a
+mode change is a group of kind MODES whose command is ``EVENTUAL number ...``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ EVENTUAL: Final = b"EVENTUAL"
 
 
 class Elsewhere(Database):
-    """Stands in the place of an eventual database."""
+    """Stands in for an eventual database in the state machine, and refuses all access to keys."""
 
     __slots__ = ()
 
@@ -34,10 +34,10 @@ class Elsewhere(Database):
     def peek(self, key: bytes) -> Any:
         return self.get(key)
 
-    def run(self, _data: Buffer, at: int, _most: int, _proto: int, *, writes: bool) -> tuple[int, int, int, bytes]:  # noqa: ARG002 -- as its base
+    def run(self, _data: Buffer, at: int, _most: int, _proto: int, *, writes: bool) -> tuple[int, int, int, bytes]:  # noqa: ARG002 -- signature of the base class
         return at, 0, 0, b""
 
-    def run_each(self, _rows: list[bytes], _proto: int, *, writes: bool) -> tuple[list[bytes], int]:  # noqa: ARG002 -- as its base
+    def run_each(self, _rows: list[bytes], _proto: int, *, writes: bool) -> tuple[list[bytes], int]:  # noqa: ARG002 -- signature of the base class
         return [], 0
 
     def set(self, key: bytes, _value: Any) -> None:
@@ -48,22 +48,22 @@ class Elsewhere(Database):
 
 
 def modes_group(databases: Iterable[int]) -> Group:
-    """The entry that makes these databases eventual."""
+    """Build the group that makes the given databases eventual."""
     return Group(MODES, 0, 1, encode_command([EVENTUAL, *(b"%d" % number for number in databases)]))
 
 
 def check(commands: Sequence[Argv]) -> list[int]:
-    """The databases of a MODES group. Raises InvariantError unless it is one."""
+    """Return the database numbers in a MODES group. Raise InvariantError if the group is malformed."""
     words = commands[0] if len(commands) == 1 else []
     numbers = [int(word) for word in words[1:] if word.isdigit() and int(word) < DATABASES]
     if words[:1] != [EVENTUAL] or len(numbers) != len(words) - 1:
-        msg = f"a group about the modes of databases has {len(commands)} commands and begins with {words[:3]!r}"
+        msg = f"malformed MODES group: it has {len(commands)} commands and begins with {words[:3]!r}"
         raise InvariantError(msg)
     return numbers
 
 
 def become_eventual(keyspace: Keyspace, known: Collection[int], wanted: Iterable[int]) -> tuple[int, ...]:
-    """All that are eventual then. CommandError when one of them still holds keys."""
+    """Make the ``wanted`` databases eventual and return all eventual ones. Raise CommandError if one has keys."""
     new = sorted(set(wanted) - set(known))
     for number in new:
         if keyspace.databases[number].size:

@@ -1,13 +1,13 @@
 """Forwarding sessions: each batch of forwarded writes is applied at most once, and in order.
 
-An *origin* is one run of a node's process. It numbers the batches that it forwards, and resends them when the leader
-changes (:mod:`raftkv.server.writes.forward_session`), so the log may hold several copies of a batch, or a batch
-without its predecessor. The replicated state is the sequence number that was applied last for each origin. A batch is
-applied only if its own number is higher and the batch that it names as ``previous`` has been applied. An origin that
-gives up on a batch stops naming it; once a later batch is applied, no late copy of that one can be.
+An *origin* is one incarnation of a node. It numbers the batches that it forwards, and resends them when the leader
+changes (:mod:`raftkv.server.writes.forward_session`), so the log may hold several copies of a batch, or a batch without
+its predecessor. The replicated state is the last sequence number applied for each origin. A batch is applied only if
+its own number is higher and the batch that it names as ``previous`` has been applied. An origin that gives up on a
+batch stops naming it. Once a later batch is applied, no late copy of the abandoned batch can be.
 
-Unlike a client session (:mod:`raftkv.machine.sessions`), this stores no replies. The origin is a replica itself: if the
-leader's answer has not arrived when it applies its own batch, it produces the replies then.
+Unlike a client session (:mod:`raftkv.machine.sessions`), a forwarding session stores no replies. The origin is itself a
+replica: if the leader's response has not arrived when it applies its own batch, it produces the replies locally.
 """
 
 from __future__ import annotations
@@ -27,12 +27,14 @@ from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Keyspace
 
 ORIGINS: Final = b"origins"
-"""The name of this part."""
+"""The name of this component."""
 ORIGINS_MAX: Final = 256
-"""One more evicts the least recently used. An origin resends for a few seconds only, and an evicted one starts anew."""
+"""The number of origins kept, with LRU eviction. An origin resends for only seconds, and restarts its session if
+evicted.
+"""
 
 RunGroup: TypeAlias = Callable[[Context, Group, Sequence[Asker] | None, bool], object]
-"""Applies one group for these askers. The flag says whether a result is needed if there are none."""
+"""Applies one group for the given requests. The flag says whether a result is needed if there are no requests."""
 
 
 class Skipped(Enum):
@@ -47,21 +49,21 @@ class Batch(Protocol):
 
     @property
     def owners(self) -> Sequence[Sequence[Asker]]:
-        """The askers of each of its groups."""
+        """The requests that await each group of the batch."""
 
 
 class LocalOrigin(Protocol):
-    """This node's own session. It is called during apply, and must not change or read the state."""
+    """This node's own forwarding session. It is called during apply, and must not change or read the state."""
 
     @property
     def origin(self) -> int: ...
 
     def unanswered(self, sequence: int) -> Batch | None:
-        """The batch with this number, if it still needs replies."""
+        """Return the batch with this sequence number if it still needs replies, otherwise None."""
         ...
 
     def applied(self, sequence: int, results: list[object]) -> None:
-        """Receive one result for each group of such a batch."""
+        """Receive the results of a batch that :meth:`unanswered` returned, one for each group."""
         ...
 
 
@@ -80,7 +82,7 @@ class Origins:
         return xxh3_64_intdigest(self.packed()) if self.last else 0
 
     def run(self, context: Context, group: Group, askers: Sequence[Asker] | None, answers: bool) -> object:
-        """Apply a FORWARDED group. ``askers`` holds one :class:`Batch` on the leader that proposed it."""
+        """Apply a FORWARDED group. On the leader that proposed it, ``requests`` holds one :class:`Batch`."""
         origin, sequence, previous = group.numbers
         skipped = self.admit(origin, sequence, previous)
         if skipped is not None:
@@ -114,7 +116,9 @@ class Origins:
         return None
 
     def finish(self) -> None:
-        """Deliver the results of this node's batches. Called after the whole entry, because a failed one is rolled back."""
+        """Deliver the results of this node's batches. Call this after the whole entry, because a failed entry is rolled
+        back.
+        """
         if self._local_results and self.local is not None:
             done, self._local_results = self._local_results, []
             for sequence, results in done:

@@ -1,7 +1,8 @@
-"""Replicated state beside the keys that only nodes change, and no command of a client does directly.
+"""Components: named pieces of replicated state outside the keyspace, which only nodes change, never clients directly.
 
-A part has a name. It is changed by groups of kind ORDER, whose one command begins with that name, and is kept in snapshots
-under it. A part that holds nothing is in no snapshot and no digest: older nodes read those of clusters that do not use it.
+A component is changed by a *control command*: a group of kind ORDER whose single command begins with the component's
+name. Snapshots store the component under that name. An empty component is left out of snapshots and digests, so older
+nodes stay compatible with clusters that do not use it.
 """
 
 from __future__ import annotations
@@ -17,38 +18,40 @@ from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Keyspace
 
 V3_PARTS: Final = {b"USERS": "an ACL change", b"memory": "a memory setting", b"receipts": "an idempotency key"}
-"""The parts of cluster version 3, and how an error message names their orders. Any other part needs version 4."""
+"""The components of cluster version 3, with their descriptions for error messages. Any other needs version 4."""
 
 
 class Part(Protocol):
-    """One of them."""
+    """A named piece of replicated state outside the keyspace."""
 
     @property
     def sum(self) -> int:
-        """Stands for all of it where replicas are compared; 0 while it holds nothing. Asked for after each entry."""
+        """A checksum of the state for comparing replicas, or 0 while it is empty. It is read after each entry."""
         ...
 
     def apply(self, context: Context, words: Argv) -> Reply:
-        """Do an order, given without the part's name. Raises CommandError, also for words that make no sense."""
+        """Apply a control command, given without the component's name. Raise CommandError if it fails or is
+        malformed.
+        """
         ...
 
     def packed(self) -> bytes:
-        """For a snapshot; empty while it holds nothing."""
+        """Serialize the state for a snapshot. Return ``b""`` while the component is empty."""
         ...
 
     def restore(self, packed: bytes, keyspace: Keyspace, /) -> None:
-        """Become what :meth:`packed` answered, beside these keys. Raises InvariantError when it is damaged."""
+        """Load the output of :meth:`packed` along with ``keyspace``. Raise InvariantError if it is damaged."""
         ...
 
 
 def order(part: bytes, *words: bytes, database: int = 0) -> Group:
-    """The group that tells a part what to do."""
+    """Build the ORDER group that carries a control command to a component."""
     return Group(ORDER, database, 1, encode_command([part, *words]))
 
 
 def addressed(parts: Mapping[bytes, Part], commands: Sequence[Argv]) -> Part:
-    """The part that the commands of an ORDER group are for. Raises InvariantError when there is none."""
+    """Return the component that an ORDER group addresses. Raise InvariantError if there is none."""
     if len(commands) != 1 or commands[0][0] not in parts:
-        msg = f"an order of {len(commands)} commands for {[argv[0][:32] for argv in commands[:1]]}, unknown here: upgrade this node"
+        msg = f"an ORDER group of {len(commands)} commands for {[argv[0][:32] for argv in commands[:1]]}, unknown here: upgrade this node"
         raise InvariantError(msg)
     return parts[commands[0][0]]

@@ -1,4 +1,4 @@
-"""Commands that are refused for a while because a command like them had to be aborted.
+"""Temporarily refuses commands that resemble a command that had to be aborted.
 
 Every abort pauses the cluster, so a client that repeats its command must not cause another one. Each abort counts as a
 strike against the exact command and against ever wider classes of it. A class is refused once it has enough strikes:
@@ -6,7 +6,7 @@ strike against the exact command and against ever wider classes of it. A class i
 ==============================================  =======
 class                                           strikes
 ==============================================  =======
-the same words                                  1
+the same arguments                              1
 the same command (and script) on the same keys  2
 the same command (and script)                   3
 the same command with any script                4
@@ -55,18 +55,20 @@ class Strikes(msgspec.Struct, array_like=True):
 
 
 def clearing() -> Group:
-    """The group that ends the quarantine of all commands. Its result is the number of classes that were refused."""
+    """Build the group that ends the quarantine of all commands. Its result is the number of classes that were
+    refused.
+    """
     return order(QUARANTINE, b"CLEAR")
 
 
 class Quarantine:
-    """Implements :class:`raftkv.machine.parts.Part`."""
+    """Counts strikes and decides which commands are refused. Implements :class:`raftkv.machine.parts.Part`."""
 
     def __init__(self) -> None:
         self.strikes: dict[int, Strikes] = {}
-        """By the hash of the class."""
+        """The strikes of each class, by the hash of the class."""
         self._unconfirmed: dict[int, int] = {}
-        """By entry: the aborts that this state has honoured, and whose records it has not reached yet."""
+        """By log index: the number of aborts that this state has honoured and whose records it has not reached yet."""
         self._names: re.Pattern[bytes] | None = None
         self.sum = 0
 
@@ -80,17 +82,17 @@ class Quarantine:
         self._changed()
 
     def refuses(self, argv: Argv) -> bool:
-        """Whether ``argv`` is in quarantine."""
+        """Return whether ``argv`` is quarantined."""
         return bool(self.strikes) and any(
             key in self.strikes and self.strikes[key].refuses for key in _classes(argv)[1]
         )
 
     def may_concern(self, entry: bytes) -> bool:
-        """False if ``entry`` certainly holds no command in quarantine, so that it can take the fast path."""
+        """Return False only if ``entry`` certainly holds no quarantined command, so that it can take the fast path."""
         return self._names is not None and self._names.search(entry) is not None
 
     def collect(self, now_ms: int) -> None:
-        """Forget the classes whose time is over."""
+        """Drop the classes whose quarantine has expired."""
         if (due := self.next_expiry_ms) is not None and due <= now_ms:
             self.strikes = {key: one for key, one in self.strikes.items() if one.until_ms > now_ms}
             self._changed()
@@ -100,12 +102,12 @@ class Quarantine:
         return min((one.until_ms for one in self.strikes.values()), default=None)
 
     def expect_records(self, index: int, count: int) -> None:
-        """Entry ``index`` was applied with ``count`` aborts, whose records come later in the log."""
+        """Record that entry ``index`` was applied with ``count`` aborts, whose records come later in the log."""
         self._unconfirmed[index] = count
         self._changed()
 
     def confirm(self, index: int) -> bool:
-        """Take note of an abort record for entry ``index``. False if it was not expected."""
+        """Consume an abort record for entry ``index``. Return False if none was expected."""
         left = self._unconfirmed.pop(index, 0)
         if left > 1:
             self._unconfirmed[index] = left - 1
@@ -140,7 +142,7 @@ class Quarantine:
 
 
 def _classes(argv: Argv) -> tuple[bytes, list[int]]:
-    """The name of a command, and the hashes of its classes from the narrowest to the widest."""
+    """Return the name of a command, and the hashes of its classes from the narrowest to the widest."""
     argv = unwrapped(argv)
     name = argv[0][:NAME_BYTES_MAX].upper()
     script = argv[1:2] if name in SCRIPTS else []

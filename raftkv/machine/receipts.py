@@ -1,11 +1,12 @@
-"""Receipts: a transaction that its sender has given a name is done once, however often and wherever it is sent.
+"""The idempotency cache: a transaction with an idempotency key runs once, however often and wherever it is sent.
 
-A session (:mod:`raftkv.machine.sessions`) has to be opened, and its client says which replies may be forgotten. A sender of
-HTTP requests does neither, so receipts go by age: each is kept for the window that its order asks for, and after that for
-as long as there is room, a day at most. While all room is taken by receipts within their windows, new transactions are
-refused: to forget one early would break the promise without anybody being told.
+A session (:mod:`raftkv.machine.sessions`) has to be opened, and its client acknowledges replies. An HTTP client does
+neither, so records expire by age instead. Each is kept for its requested window, and after that while there is space,
+for at most a day. While the cache is full of records within their windows, new transactions are refused, because
+evicting a record early would silently break the guarantee.
 
-Window and room are settings of the node that was asked. They travel in the order, so that all replicas decide alike.
+The window and the capacity are settings of the node that received the request. They are included in the control
+command, so that all replicas decide alike.
 """
 
 from __future__ import annotations
@@ -31,22 +32,24 @@ from raftkv.protocol.sizes import exceeds
 from raftkv.store.keyspace import Keyspace
 
 RECEIPTS: Final = b"receipts"
-"""The name of this part."""
+"""The name of this component."""
 AGE_MS_MAX: Final = 24 * 3600 * 1000
 COLLECT_PER_ENTRY: Final = 64
-"""Receipts of that age that one entry forgets."""
+"""The maximum number of records older than AGE_MS_MAX that one entry removes."""
 REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Larger replies are neither encoded nor kept; the receipt is, with an error in their place."""
+"""Larger replies are neither encoded nor kept. The record is kept, with an error in their place."""
 OVERHEAD_BYTES: Final = 256
-"""What a receipt takes in memory beside its replies."""
+"""The memory of a record, in addition to its replies."""
 ERROR_BYTES_FREE: Final = 512
-"""So much of an error is not counted: its wording may differ between the versions that replicas run."""
+"""This many bytes of an error are not counted, because its wording may differ between the releases that
+replicas run.
+"""
 DIGEST_BYTES: Final = 16
 _HEAD: Final = struct.Struct(f"!{DIGEST_BYTES}sQQIQ")
 
 
 class _Head(NamedTuple):
-    """The beginning of a receipt; the replies follow, in RESP."""
+    """The header of a record. The replies follow it, in RESP."""
 
     fingerprint: bytes
     entry: int
@@ -59,7 +62,10 @@ def once(
     user: bytes, name: bytes, fingerprint: bytes, commands: Sequence[Argv], *, database: int, proto: int, window_ms: int,
     room: int,
 ) -> Group:  # fmt: skip
-    """The order to run ``commands`` unless ``user`` has used ``name`` before. Without commands it only asks."""
+    """Build the group that runs ``commands`` unless ``user`` has used the idempotency key ``name`` before.
+
+    Without commands, the group only looks up the earlier result.
+    """
     return order(
         RECEIPTS, _digest(user, name), _digest(fingerprint, b"%d" % database, b"%d" % proto), b"%d" % proto,
         b"%d" % window_ms, b"%d" % room, encode_commands(commands), database=database,
@@ -67,7 +73,7 @@ def once(
 
 
 class Receipts:
-    """All of them, the oldest first. Implements :class:`raftkv.machine.parts.Part`."""
+    """The results of transactions by idempotency key, oldest first. Implements :class:`raftkv.machine.parts.Part`."""
 
     def __init__(self, transact: Callable[[Context, Group, Sequence[Argv]], Reply]) -> None:
         """``transact`` runs a transaction."""
@@ -77,7 +83,10 @@ class Receipts:
         self.sum = 0
 
     def apply(self, context: Context, words: Argv) -> Reply:
-        """[index of the entry that did it, 1 if that was an earlier attempt, replies]; nil to who asks in vain."""
+        """Run a transaction unless its key is known, and return ``[log index, 1 if replayed else 0, replies]``.
+
+        A lookup without commands returns None if the key is unknown.
+        """
         if len(words) != 6 or {len(words[0]), len(words[1])} != {DIGEST_BYTES}:
             raise CommandError("an order for a receipt takes name, fingerprint, protocol, window, room and commands")
         name, fingerprint = words[:2]
@@ -103,7 +112,7 @@ class Receipts:
         return [context.index, 0, Raw(encoded)]
 
     def collect(self, now_ms: int) -> None:
-        """Forget some of those that are a day old."""
+        """Remove a bounded number of records that are more than a day old."""
         for _ in range(COLLECT_PER_ENTRY):
             if not self.by_name or self._oldest().stamp_ms + AGE_MS_MAX > now_ms:
                 return
@@ -146,7 +155,7 @@ class Receipts:
             for name, receipt in msgspec.msgpack.decode(packed, type=dict[bytes, bytes]).items():
                 self._keep(name, receipt)
         except (msgspec.DecodeError, struct.error) as error:
-            raise InvariantError(f"the receipts of a snapshot are damaged: {error}") from error
+            raise InvariantError(f"the idempotency cache of the snapshot is damaged: {error}") from error
 
 
 def _head(receipt: bytes) -> _Head:
@@ -158,7 +167,7 @@ def _digest(*words: bytes) -> bytes:
 
 
 def _encoded(replies: list[Reply], proto: int) -> tuple[bytes, int]:
-    """In RESP, and how much room that counts for."""
+    """Return the replies in RESP, and the size that they count for against the capacity."""
     if exceeds(replies, REPLY_BYTES_MAX):
         lost = (
             f"the commands were applied, but replies above {REPLY_BYTES_MAX} bytes are not kept; ask for less at once"

@@ -1,7 +1,7 @@
-"""Runs commands on the state: one after the other, or from their bytes to the bytes of their replies.
+"""Runs commands on the state, either as parsed arguments or directly from RESP bytes to encoded replies.
 
-What a command means is its function in :mod:`raftkv.commands`. The usual ones also run in :mod:`raftkv.fast`, which
-leaves to this module whatever is unusual.
+The handlers in :mod:`raftkv.commands` define what each command does (the *general path*). The most common commands also
+have a *fast path* in :mod:`raftkv.fast`, which falls back to this module for anything it does not handle.
 """
 
 from __future__ import annotations
@@ -25,35 +25,35 @@ if TYPE_CHECKING:
 
 
 FEW: Final = 4
-"""So many parsed commands gain nothing by going back to their bytes."""
+"""Up to this many already parsed commands run on the general path, as the fast path would gain nothing."""
 _SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS eval evalsha fcall".split())
-"""Nor do these, however many."""
+"""Commands that never gain from the fast path, however many there are."""
 
 
 class Observer(Listener, Protocol):
-    """Hears of changes, and of the commands that make them. What changes between commands has expired."""
+    """A listener that is also notified of command boundaries. A change between commands is an expiry."""
 
     def concerns(self, raw: Buffer) -> bool:
-        """False: the usual ones among these commands, which change only keys that they name, may run unobserved."""
+        """Return False if the fast-path commands in ``raw``, which change only keys they name, may run unobserved."""
         ...
 
     def begin(self) -> None:
-        """A command runs next; those of a script do within it."""
+        """Handle the start of a command. The commands of a script are nested within the script's."""
         ...
 
     def end(self, context: Context, argv: Argv) -> None:
-        """It has run."""
+        """Handle the end of a command."""
         ...
 
 
 class Runner:
-    """Knows which commands may run now."""
+    """Executes commands on the fast or the general path, and refuses writes while disk or memory is full."""
 
     def __init__(self) -> None:
         self.refusal: CommandError | None = None
-        """The answer to commands that may take space, while an alarm stands against them."""
+        """The error for commands that may use space while a NOSPACE alarm is active, otherwise None."""
         self.full = False
-        """Memory is: the same commands are refused, unless their context says otherwise."""
+        """Whether memory is full. Commands that may use space are then refused, unless their context overrides it."""
         self.refuse(None)
         self.growth = GrowthLimit(self, lambda: self.fill(full=True))
         self._brief = frozenset(
@@ -61,9 +61,11 @@ class Runner:
         )
         """Commands whose replies copy no large value. A pipeline must not hold the replies of many others at once."""
         self.observers: Sequence[Observer] = ()
-        """Without any, no command pays for there being such a thing."""
+        """The registered observers. While there are none, observation costs nothing."""
         self.serve: Callable[[Context], None] | None = None
-        """Gives what a command has brought to clients that wait for it, before the next one runs; None: nobody waits."""
+        """Serves the blocked clients that a command has made ready, before the next command. None if no client is
+        blocked.
+        """
         self.stepper: Stepper | None = None
         """Set while an entry is applied one command at a time."""
         self.on_reply_error: Callable[[Exception], None] | None = None
@@ -71,9 +73,9 @@ class Runner:
         """The outermost command that last raised anything but a CommandError."""
 
     def refuse(self, refusal: CommandError | None) -> None:
-        """Answer commands that may take space with ``refusal``, or run them again.
+        """Set the error for commands that may use space, or None to run them again.
 
-        Without one the hot path pays nothing for there being such a thing: its table is changed instead.
+        The dispatch table is rebuilt here, so the hot path needs no check of its own.
         """
         self.refusal = refusal
         self._open = refusal is None and not self.full
@@ -82,23 +84,23 @@ class Runner:
             for name, command in TABLE.items()
             if command.scope == "data" and not command.subcommands and (self._open or not takes_space(command))
         }
-        """Commands without sub-commands by the usual spellings of their names: one look-up on the hot path."""
+        """Handler and arity of the commands without subcommands, by common spellings: one lookup on the hot path."""
 
     def fill(self, *, full: bool) -> None:
-        """Say whether memory is full."""
+        """Set whether memory is full."""
         if full != self.full:
             self.full = full
             self.refuse(self.refusal)
 
     def abort(self, commands: Sequence[Argv]) -> CommandError | None:
-        """The answer to a transaction of which a command would be refused."""
+        """Return the EXECABORT error for a transaction in which a command would be refused, otherwise None."""
         if self._open or not first_denied(commands):
             return None
         return CommandError(f"Transaction discarded because of: {self.refusal or OutOfMemoryError()}", code="EXECABORT")
 
-    # ------------------------------------------------------------ one by one
+    # ------------------------------------------------------------ general path
     def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        """Run independent commands in the general way. A command's error is its reply."""
+        """Run independent commands on the general path. A command's error is its reply."""
         stepper, growth = self.stepper, self.growth
         if (
             self.serve is None
@@ -119,7 +121,7 @@ class Runner:
         return replies
 
     def run_together(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        """The same of commands that nothing comes between, also where a script among them has others run."""
+        """Run commands atomically: no blocked client is served between them, or between the commands of a script."""
         serve, self.serve = self.serve, None
         stepper, self.stepper = self.stepper, None
         counted = self.growth.ceiling is not None and self.growth.concerns(context, commands)
@@ -169,16 +171,17 @@ class Runner:
             return command.function(context, argv)
         return CommandError(f"'{command.full_name.lower()}' cannot be part of a replicated batch")
 
-    # ------------------------------------------------------------ from bytes to bytes
+    # ------------------------------------------------------------ RESP in, RESP out
     def answer(
         self, context: Context, raw: Buffer, count: int, proto: int, room: int, *, writes: bool = True
     ) -> Answered:
-        """Run the ``count`` canonical commands in ``raw`` for somebody who speaks RESP ``proto`` (0: nobody waits).
+        """Run the ``count`` canonical commands in ``raw`` and encode the replies in RESP ``proto`` (0 discards them).
 
-        :meth:`Database.run` does as many as it can; the next then goes the general way, and it has another go. Where
-        that does nothing, ever more commands go together. Replies beyond ``room`` bytes are counted and not kept.
+        :meth:`Database.run` runs as many commands as it can on the fast path. The next command takes the general path,
+        and then the fast path is tried again. While it makes no progress, the general path takes ever larger batches.
+        Replies beyond ``room`` bytes are counted but not kept.
 
-        Raises InvariantError when ``raw`` is anything else.
+        Raises InvariantError if ``raw`` is not exactly ``count`` canonical commands.
         """
         at = size = misses = 0
         together = 1
@@ -212,15 +215,18 @@ class Runner:
                     misses += answered.misses
                     errors += answered.errors
         if at != len(raw):
-            raise InvariantError(f"{len(raw) - at} bytes stand behind the commands that a log entry declares")
-        if size > room:  # nobody gets them: joining a quarter of a gigabyte could cost a leader its office
+            raise InvariantError(f"{len(raw) - at} bytes follow the commands that a log entry declares")
+        if size > room:  # the replies are discarded: joining 250 MB could stall the leader into an election
             return Answered(b"", size, misses, errors)
         return Answered(parts[0] if len(parts) == 1 else b"".join(parts), size, misses, errors)
 
     def answer_each(
         self, context: Context, rows: list[bytes], proto: int, *, writes: bool = True
     ) -> tuple[list[bytes], int]:
-        """The replies to senders of one command each, up to the first that needs :meth:`answer`; how many are nil."""
+        """Run one command per client on the fast path, stopping at the first that needs :meth:`run_encoded`.
+
+        Return the encoded replies and the number of nil replies.
+        """
         if writes and (self.observers or not self._open or self.stepper is not None):
             return [], 0
         return context.db.run_each(rows, proto, writes=writes)
@@ -229,7 +235,7 @@ class Runner:
         return any(one.concerns(raw) for one in self.observers)
 
     def answer_apart(self, context: Context, askers: Sequence[Asker], *, writes: bool = True) -> Apart:
-        """Run what several senders sent for the same database, and keep their replies apart."""
+        """Run several requests for the same database, and return a separate result for each."""
         context.db_index = askers[0].database
         results = Apart()
         together = len({(asker.encoded, asker.proto) for asker in askers}) == 1 and askers[0].encoded
@@ -245,7 +251,7 @@ class Runner:
         return results
 
     def answer_one(self, context: Context, asker: Asker, *, writes: bool) -> Answered | list[Reply]:
-        """Commands that were parsed already, because one of them is unusual, take the general way if they are few."""
+        """Run one request. A few commands that were already parsed take the general path."""
         parsed = asker.parsed
         if not asker.encoded:
             return self.run(context, parsed or [])
@@ -256,7 +262,9 @@ class Runner:
     def _encoded(
         self, commands: Sequence[Argv], replies: list[Reply], proto: int, room: int, *, writes: bool
     ) -> Answered:
-        """Only the client's node encodes replies, and the state is sound if that fails. So it is no failure of apply."""
+        """Encode replies. A failure does not count as a failed apply: only the client's node encodes, and the state is
+        sound.
+        """
         try:
             return encoded(commands, replies, proto, room)
         except Exception as error:

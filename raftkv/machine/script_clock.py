@@ -1,4 +1,4 @@
-"""The replicated part that keeps the last time a script was given by TIME."""
+"""The replicated component that stores the last time that TIME returned to a script."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ class ScriptClock:
 
     @property
     def sum(self) -> int:
-        """The time; 0 until a script of cluster version 4 asks for it."""
+        """The time in microseconds, or 0 until a script of cluster version 4 calls TIME."""
         return self._library.time_us
 
     def apply(self, _context: Context, _words: Argv, /) -> Reply:
-        """Raises CommandError: this part takes no orders."""
+        """Raise CommandError: this component has no control commands."""
         raise CommandError("the script clock takes no orders")
 
     def packed(self) -> bytes:
-        """For a snapshot."""
+        """Serialize the time for a snapshot."""
         return self.sum.to_bytes(_BYTES) if self.sum else b""
 
     def restore(self, packed: bytes, keyspace: Keyspace) -> None:
-        """Continue from a snapshot. Raises InvariantError when the part is damaged."""
+        """Load the time from a snapshot. Raise InvariantError if the data is damaged."""
         if len(packed) not in {0, _BYTES}:
             raise InvariantError(f"the script clock in the snapshot has {len(packed)} bytes, expected {_BYTES}")
         self._library = keyspace.library

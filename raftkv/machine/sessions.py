@@ -1,8 +1,8 @@
-"""Client sessions: a retried write gets the first attempt's answer (Raft thesis 6.3).
+"""Client sessions: a retried write gets the reply of its first attempt (Raft thesis 6.3).
 
-Sessions are part of the replicated state. Each keeps the replies that its client has not acknowledged yet; a request
-whose sequence is among them is not run again. A session that nobody used for its time to live, by the entries'
-stamps, is forgotten on every replica at the same entry.
+Sessions are part of the replicated state. Each keeps the replies that its client has not acknowledged yet, and a
+request whose sequence number is among them is not run again. A session that is idle for its TTL, measured by entry
+timestamps, expires on every replica at the same entry.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from raftkv.errors import CommandError
 from raftkv.machine.batch import SESSION_ID_BYTES, Run
 
 SESSIONS_MAX: Final = 65_536
-"""Opening one more forgets the one unused for longest."""
+"""The maximum number of sessions. Opening another evicts the least recently used."""
 REPLIES_MAX: Final = 1024
-"""Unacknowledged replies a session; one more request is refused."""
+"""The maximum number of unacknowledged replies per session. Further requests are refused."""
 COLLECT_PER_ENTRY: Final = 16
-"""Expired sessions forgotten by one entry."""
+"""The maximum number of expired sessions that one entry removes."""
 
 
 class SessionError(CommandError):
-    """The session is unknown, or its request cannot be told from one that was already answered and forgotten."""
+    """The session is unknown or expired, or the request's reply was already acknowledged and discarded."""
 
     code = "SESSIONEXPIRED"
 
 
 @dataclass(slots=True)
 class Session:
-    """One client's memory. ``replies`` holds each reply as (RESP2, RESP3) bytes."""
+    """The state of one client session. ``replies`` holds each unacknowledged reply as (RESP2, RESP3) bytes."""
 
     ttl_ms: int
     used_ms: int
@@ -44,10 +44,10 @@ class Sessions:
         self.by_id: dict[bytes, Session] = {}
 
     def open(self, index: int, ordinal: int, ttl_ms: int, now_ms: int) -> bytes:
-        """A new session; its id is its place in the log, and so unique. Returns 32 hex digits.
+        """Open a session and return its ID as 32 hex digits. The ID is unique because it contains the log position.
 
-        The stamp is in it as well: after a loss of quorum places of entries that were lost are taken a second time, and
-        whose session was lost with them must not be served with another client's.
+        The ID also contains the timestamp. After recovery from a loss of quorum, the positions of lost entries are
+        reused, and a client whose session was lost must not be given another client's session.
         """
         stamp = now_ms % 2**32
         identity = index.to_bytes(8, "big") + stamp.to_bytes(4, "big") + ordinal.to_bytes(SESSION_ID_BYTES - 12, "big")
@@ -57,9 +57,10 @@ class Sessions:
         return identity.hex().encode()
 
     def find(self, run: Run, now_ms: int) -> tuple[bytes, bytes] | None:
-        """The first attempt's reply if there was one; None when the request must run now.
+        """Return the reply of an earlier attempt, or None if the request must run now.
 
-        Raises SessionError when that cannot be known any more, CommandError when too much is unacknowledged.
+        Raises SessionError if that can no longer be determined, and CommandError if too many replies are
+        unacknowledged.
         """
         session = self.by_id.pop(run.session, None)
         if session is None or session.used_ms + session.ttl_ms <= now_ms:
@@ -83,16 +84,16 @@ class Sessions:
         return None
 
     def has_answered(self, run: Run) -> bool:
-        """Whether a repetition of the request gets the first attempt's reply, as far as is known here."""
+        """Return whether a reply to the request is stored, so that a retry would not run it again."""
         session = self.by_id.get(run.session)
         return session is not None and run.sequence in session.replies
 
     def keep(self, run: Run, reply: tuple[bytes, bytes]) -> None:
-        """Remember what the request was answered."""
+        """Store the reply to a request."""
         self.by_id[run.session].replies[run.sequence] = reply
 
     def answer(self, run: Run, reply: tuple[bytes, bytes], now_ms: int) -> None:
-        """:meth:`keep`, some time after it was asked: the session may have been forgotten."""
+        """Store the delayed reply to a blocking request, unless the session has expired meanwhile."""
         session = self.by_id.pop(run.session, None)
         if session is not None:
             self.by_id[run.session] = session
@@ -100,13 +101,13 @@ class Sessions:
             session.replies[run.sequence] = reply
 
     def forget(self, run: Run) -> None:
-        """What the request was answered does not hold: a repetition runs it anew."""
+        """Discard the stored reply to a request that was undone, so that a retry runs it again."""
         session = self.by_id.get(run.session)
         if session is not None:
             session.replies.pop(run.sequence, None)
 
     def collect(self, now_ms: int) -> None:
-        """Forget some of the sessions that expired."""
+        """Remove a bounded number of expired sessions."""
         for _ in range(COLLECT_PER_ENTRY):
             oldest = next(iter(self.by_id), None)
             if oldest is None:

@@ -14,9 +14,9 @@ from raftkv.machine.batch import ORDER, WAITING, Group, commands_in
 from raftkv.machine.quarantine import DURATION_MS, Quarantine
 
 HOUSEKEEPING_COMMAND: Final[Argv] = [b"(EXPIRY)"]
-"""Stands in the quarantine for the work that every entry does apart from its commands."""
+"""The pseudo-command under which the expiry work of every entry is quarantined."""
 _REQUESTS: Final = frozenset({WAITING, ORDER})
-"""Kinds of groups that a client can cause again and again. Their last command stands for them in the quarantine."""
+"""Group kinds that a client can trigger repeatedly. Such a group is quarantined by its last command."""
 
 # Sessions store these replies, so the texts are part of what the log means.
 ABORTED: Final = "the command failed on every replica and was aborted; it had no effect. The server log has the cause"
@@ -39,8 +39,8 @@ class Stepper:
     ) -> None:
         """``on_step`` is called with each position before its command runs.
 
-        ``is_retry`` says whether a group of this kind and these commands repeats a request that was executed. The
-        quarantine lets it pass: its client must get the first reply, not an error that says nothing was done.
+        ``is_retry`` returns whether a group repeats a request that was already executed. The quarantine lets such a
+        group pass, because its client must get the first reply, not an error that says nothing was done.
         """
         self._quarantine = quarantine
         self._now_ms = now_ms
@@ -51,12 +51,12 @@ class Stepper:
         self._first = self._next = 0
 
     def admit_housekeeping(self) -> bool:
-        """Whether keys, sessions and blocked clients may be expired in this entry."""
+        """Return whether keys, sessions and blocked clients may be expired in this entry."""
         self.move_to(HOUSEKEEPING)
         return self._refusal([(HOUSEKEEPING, HOUSEKEEPING_COMMAND)]) is None
 
     def admit_group(self, ordinal: int, group: Group) -> AbortedError | None:
-        """Begin a group; the error if it is skipped as a whole."""
+        """Begin a group. Return the error if the whole group is skipped, otherwise None."""
         self._next = 0
         self.move_to(Position(ordinal, WHOLE_GROUP))
         if group.kind not in _REQUESTS:
@@ -69,14 +69,14 @@ class Stepper:
         return self._refusal([(self.position, command)])
 
     def admit(self, commands: Sequence[Argv]) -> AbortedError | None:
-        """Begin the next command of the group, or all commands of a transaction; the error if they are skipped."""
+        """Begin the group's next command, or all commands of a transaction. Return the error if they are skipped."""
         group, self._first = self.position.group, self._next
         self._next += len(commands)
         self.enter(0)
         return self._refusal([(Position(group, at), argv) for at, argv in enumerate(commands, self._first)])
 
     def enter(self, offset: int) -> None:
-        """The command at ``offset`` among those last admitted runs next."""
+        """Move to the command at ``offset`` among those last admitted."""
         self.move_to(Position(self.position.group, self._first + offset))
 
     def move_to(self, position: Position) -> None:

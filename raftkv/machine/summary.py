@@ -1,4 +1,4 @@
-"""What a dumped state says of itself, found while its bytes pass by, in constant memory."""
+"""Extracts the timestamp and key count from a streamed snapshot, in constant memory."""
 
 from __future__ import annotations
 
@@ -8,26 +8,28 @@ from raftkv.errors import InvariantError
 from raftkv.store.dump import END_BYTES, ends_with
 
 _HEAD_BYTES: Final = 4 + 5 + 9 + 9 + 9
-"""Length, the mark of an array, and three numbers of at most nine bytes: version, index, stamp."""
+"""The length prefix, the array marker, and three numbers of at most nine bytes: version, index and timestamp."""
 _NUMBERS: Final = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8}
-"""MessagePack's marks of unsigned numbers, and the bytes that follow them."""
+"""MessagePack's markers for unsigned integers, and the number of bytes that follow each."""
 
 
 class StateSummary:
-    """Feed it what :meth:`StateMachine.dump` yields, cut anywhere."""
+    """Summarizes the output of :meth:`StateMachine.dump`, which may be fed in pieces of any size."""
 
     def __init__(self) -> None:
         self._head = b""
         self._tail = b""
 
     def feed(self, piece: bytes) -> None:
-        """The next bytes."""
+        """Consume the next bytes of the snapshot."""
         if len(self._head) < _HEAD_BYTES:
             self._head += piece[: _HEAD_BYTES - len(self._head)]
         self._tail = (self._tail + piece[-END_BYTES:])[-END_BYTES:]
 
     def finish(self) -> tuple[int, int]:
-        """(stamp of the last entry in ms, keys). Raises InvariantError when these were not a whole state's bytes."""
+        """Return the last entry's timestamp in ms and the key count. Raise InvariantError if the snapshot is
+        incomplete.
+        """
         keys, _ = ends_with(self._tail)
         try:
             at = 4 + (1 if self._head[4] >> 4 == 0x9 else 3)
@@ -41,7 +43,7 @@ class StateSummary:
             raise InvariantError(msg) from None
 
     def _number(self, at: int) -> tuple[int, int]:
-        """A MessagePack number, and where it ends."""
+        """Return the MessagePack integer at offset ``at``, and the offset of its end."""
         mark = self._head[at]
         if mark < 0x80:
             return mark, at + 1

@@ -1,8 +1,9 @@
-"""The users of a cluster, a part of the replicated state (:mod:`raftkv.machine.parts`).
+"""The ACL users of a cluster, a component of the replicated state (:mod:`raftkv.machine.parts`).
 
-The one order is ``USERS revision actor changes``. ``changes`` is msgpack: names to whole users, or to nil for who is
-removed. The node that was asked has read the rules and hashed the passwords, so none is in the log; the order counts only
-if the users are still at the revision that it saw. ``actor`` is for people who read the log.
+The only control command is ``USERS revision actor changes``. ``changes`` is a msgpack map from name to the complete
+user, or to nil for a deleted user. The proposing node has already parsed the rules and hashed the passwords, so no
+password enters the log. The command takes effect only if the users are still at ``revision`` (compare-and-set).
+``actor`` is informational, for people who read the log.
 """
 
 from __future__ import annotations
@@ -25,20 +26,20 @@ USERS: Final = b"USERS"
 
 
 class Roster(msgspec.Struct, frozen=True, array_like=True):
-    """All users at one time. Never changed: a new one takes its place."""
+    """An immutable set of all users at one revision."""
 
     revision: int = 0
-    """How many changes there were."""
+    """The number of changes so far."""
     users: dict[str, User] = {}
 
 
 def pack(roster: Roster) -> bytes:
-    """Nothing for a cluster that never had users."""
+    """Serialize the users. Return ``b""`` for a cluster that never had users."""
     return msgspec.msgpack.encode(roster) if roster.revision else b""
 
 
 def unpack(packed: bytes) -> Roster:
-    """Raises InvariantError when it is damaged."""
+    """Decode the output of :func:`pack`. Raise InvariantError if it is damaged."""
     try:
         return msgspec.msgpack.decode(packed, type=Roster) if packed else Roster()
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -46,13 +47,16 @@ def unpack(packed: bytes) -> Roster:
 
 
 def change_group(seen: Roster, actor: str, users: Mapping[str, User]) -> Group:
-    """The order that makes these the users. Its result is the index of its entry, or 0 if another change came first."""
+    """Build the group that changes the users from ``seen`` to ``users``.
+
+    Its result is the index of its entry, or 0 if another change came first.
+    """
     changes = {name: users.get(name) for name in {**seen.users, **users} if users.get(name) != seen.users.get(name)}
     return order(USERS, b"%d" % seen.revision, actor.encode(), msgspec.msgpack.encode(changes))
 
 
 class Users:
-    """Implements :class:`raftkv.machine.parts.Part`."""
+    """Holds the replicated ACL users. Implements :class:`raftkv.machine.parts.Part`."""
 
     def __init__(self) -> None:
         self.roster = Roster()

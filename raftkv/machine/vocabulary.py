@@ -1,7 +1,7 @@
-"""The cluster version that a command or a group needs before it may enter the log.
+"""Determines the cluster version that a command or a group requires before it may enter the log.
 
-Commands declare theirs (``version`` in :func:`raftkv.commands.registry.command`). A group kind or a part that no earlier
-release knows needs version 4 without being listed here.
+Each command declares its version (``version`` in :func:`raftkv.commands.registry.command`). A group kind or component
+that is not listed here requires version 4.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ GROUP_VERSIONS: Final = {
 
 
 class Need(NamedTuple):
-    """A cluster version, and the feature that needs it as an error message names it."""
+    """A required cluster version, and the name of the feature that requires it, for error messages."""
 
     version: int
     feature: str
@@ -40,7 +40,7 @@ NOTHING: Final = Need(V1, "")
 
 
 def command_need(argv: Argv) -> Need:
-    """What one command needs. An unknown command needs nothing: every version answers it with an error."""
+    """Return the version that one command requires. An unknown command requires none: every version rejects it."""
     command = TABLE.get(argv[0].upper())
     if command is None or runs_in_version_1(argv):
         return NOTHING
@@ -50,7 +50,7 @@ def command_need(argv: Argv) -> Need:
 
 
 def group_need(group: Group, commands: Sequence[Argv] = ()) -> Need:
-    """What a group needs, its commands included. ``commands`` saves parsing them again."""
+    """Return the version that a group and its commands require. Pass ``commands`` to avoid parsing them again."""
     version = GROUP_VERSIONS.get(group.kind, V4)
     if group.kind in {PLAIN, TXN}:
         return max(map(command_need, commands or commands_in(group)), default=NOTHING)
@@ -68,6 +68,6 @@ def _order_need(order: Argv) -> Need:
         return Need(V4, "this request")
     needs = [Need(V3, V3_PARTS[order[0]])]
     if order[0] == RECEIPTS:
-        with suppress(ProtocolError):  # apply answers that with an error
+        with suppress(ProtocolError):  # apply replies to malformed commands with an error
             needs += [need for need in map(command_need, parse_commands(order[-1])) if need.version > V3]
     return max(needs)

@@ -1,28 +1,27 @@
-"""Clients that wait for an element (BLPOP and its relatives), as replicated state.
+"""Clients that are blocked on keys (BLPOP and similar commands), as replicated state.
 
-A blocking command is an entry of the log like any other. If it finds nothing, it stays here, in a queue at each of its
-keys; the order is that of the log. Whoever changes such a key serves the queue before the next command runs (the next
-transaction, if it was one), so every replica gives the element to the same client: the one that has waited longest,
-wherever it is connected.
+A blocking command is an ordinary log entry. If it finds no data, it is queued at each of its keys, in log order. A command
+or transaction that changes such a key serves the queue before the next one runs. So every replica gives the element to the
+same client: the one that has been blocked longest, whichever node it is connected to.
 
-Who waits is a *place*: the node that the client is connected to, in the life that it has now (``home``), the client's
-number there, and a ``turn`` that counts its blocking commands. To ask again for the same turn changes nothing, and gets
-the answer that there was. So a home that does not know what became of a command asks again, whoever leads.
+A blocked command is identified by ``origin`` (the incarnation of the node that the client is connected to), the client's
+ID on that node, and a ``sequence`` number that counts the client's blocking commands. Repeating a request is idempotent
+and yields the stored reply. So an origin node that does not know the outcome of a command retries it, under any leader.
 
-An answer may be for somebody who is gone meanwhile. What is known not to have reached its client goes back; who knows that,
-and how, is a server's business (:mod:`raftkv.server.waits.teller`).
+A client may disconnect before its reply arrives. An element that is known not to have been delivered is put back. The
+server determines that (:mod:`raftkv.server.waits.teller`).
 
-The form in a log entry: a group of kind WAITING. Its first command is one of these, its second the one that waits:
+In a log entry this is a group of kind WAITING. Its first command is one of these; ASK is followed by the blocking command:
 
-====================================================  ==================================================================
-``ASK home client turn ms [session sequence acked]``  wait for so long (0: as long as it takes)
-``LEAVE home client turn``                            the client is gone, and has got the answers up to this turn
-``UNBLOCK home client turn TIMEOUT|ERROR``            answer it now, if it still waits; 1 if it did
-``GONE home [client turn ...]``                       its node cannot be reached: nobody waits there, and it was not told
-                                                      these answers
-``OVER home index [client turn ...]``                 that life of the node has ended: of what was answered after entry
-                                                      ``index`` it has given these answers, and no others
-====================================================  ==================================================================
+=====================================================  =================================================================
+``ASK origin client seq ms [session sequence acked]``  block for up to ``ms`` (0: indefinitely)
+``LEAVE origin client seq``                            the client has disconnected, and got the replies up to ``seq``
+``UNBLOCK origin client seq TIMEOUT|ERROR``            reply now if the client is still blocked; returns 1 if it was
+``GONE origin [client seq ...]``                       the origin node is unreachable: drop its blocked clients, and undo
+                                                       the listed replies, which were not sent to it
+``OVER origin index [client seq ...]``                 that incarnation has exited: of the replies produced after entry
+                                                       ``index``, it delivered exactly the listed ones
+=====================================================  =================================================================
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ HEAP_SLACK: Final = 64
 
 
 class UnblockedError(CommandError):
-    """CLIENT UNBLOCK ... ERROR."""
+    """The error reply of a client that was unblocked by CLIENT UNBLOCK ... ERROR."""
 
     code = "UNBLOCKED"
 
@@ -71,31 +70,31 @@ Packed: TypeAlias = tuple[
 
 @dataclass(slots=True, eq=False)
 class Wait:
-    """One blocking command: it waits, or it has its answer."""
+    """One blocking command, which is either still blocked or has its reply."""
 
     home: bytes
     client: int
     turn: int
     since: tuple[int, int]
-    """Log index and place in that entry: who has the smaller one has waited longer."""
+    """The log index and the position in that entry at which the command blocked. It orders the queues."""
     database: int
     argv: Argv
-    """Empty once it is answered."""
+    """The blocking command. Empty once it has a reply."""
     deadline_ms: int = 0
-    """0: none."""
+    """The time at which the command times out, or 0 for never."""
     run: Run | None = None
-    """The request of a session that it is."""
+    """The session request that the command belongs to, if any."""
     answer: tuple[bytes, bytes] | None = None
-    """In RESP2 and RESP3."""
+    """The reply in RESP2 and RESP3, or None while the command is blocked."""
     answered_at: int = 0
-    """By which entry."""
+    """The index of the entry that produced the reply."""
     undo: list[Argv] = field(default_factory=list)
-    """What brings back what it took."""
+    """The commands that put back the elements that this command took."""
     asked: bool = False
-    """Its home has asked again, and has the answer from the log."""
+    """Whether the origin node has retried the request, and so has the reply from the log."""
 
     def packed(self) -> Packed:
-        """As a snapshot has it."""
+        """Serialize the command for a snapshot."""
         run = None if self.run is None else (self.run.session, self.run.sequence, self.run.acknowledged)
         return (
             self.home, self.client, self.turn, self.since, self.database, self.argv, self.deadline_ms, run,
@@ -104,7 +103,7 @@ class Wait:
 
 
 def unpacked(row: Packed) -> Wait:
-    """The reverse of :meth:`Wait.packed`."""
+    """Decode the output of :meth:`BlockedCommand.packed`."""
     home, client, turn, since, database, argv, deadline_ms, run, answer, answered_at, undo, asked = row
     return Wait(
         home, client, turn, since, database, argv, deadline_ms, None if run is None else Run(*run),
@@ -113,23 +112,23 @@ def unpacked(row: Packed) -> Wait:
 
 
 class Listener(Protocol):
-    """Hears of answers while an entry is applied. It must not change any state."""
+    """Receives events about blocked clients while an entry is applied. It must not change any replicated state."""
 
     def answered(self, wait: Wait) -> None:
-        """It has an answer, or its home has asked for it again."""
+        """Handle a command that got its reply, or whose reply the origin node has requested again."""
         ...
 
     def forgotten(self, home: bytes) -> None:
-        """Nobody of this home waits any more, as far as this state knows."""
+        """Handle the removal of all blocked clients of an origin node."""
         ...
 
     def replaced(self) -> None:
-        """This is another state, and answers may have come and gone in between."""
+        """Handle the replacement of the whole state, which may have skipped replies."""
         ...
 
 
 class Waiting:
-    """All places, and the queues at their keys."""
+    """All blocking commands by origin node and client, and the queue of blocked commands at each key."""
 
     def __init__(
         self, keyspace: Keyspace, runner: Runner, sessions: Sessions, listener: Listener | None = None
@@ -139,31 +138,31 @@ class Waiting:
         self._sessions = sessions
         self.listener = listener
         self.index = 0
-        """The entry that is being applied."""
+        """The index of the entry being applied."""
         self.homes: dict[bytes, dict[int, Wait]] = {}
-        """Each client's newest command, by home and client."""
+        """Each client's newest blocking command, by origin node and client ID."""
         self.sum = 0
-        """Stands for all of it: replicas that differ have different ones. 0: nobody waits."""
+        """A checksum of all commands for comparing replicas, or 0 if there are none."""
         self._runs: dict[tuple[bytes, int], Wait] = {}
-        """Those that are requests of a session."""
+        """The commands that belong to a session, by session ID and sequence number."""
         self._queues: dict[tuple[int, bytes], OrderedDict[tuple[int, int], Wait]] = {}
         self._ready: dict[tuple[int, bytes], None] = {}
-        """Keys that have something for their queues, in the order in which they got it."""
+        """Keys that may be able to serve their queues, in the order in which they became ready."""
         self._needed: set[tuple[int, bytes]] = set()
-        """Queues that may hold somebody whom the end of the key concerns; the others need no look then."""
+        """Keys whose queues may hold a command that fails when the key is deleted. Other queues ignore deletion."""
         self._timed: dict[tuple[int, int], Wait] = {}
-        """Those that wait until a moment, by ``since``."""
+        """The blocked commands that have a timeout, by ``since``."""
         self._deadlines: list[tuple[int, tuple[int, int]]] = []
-        """Of those, and of some that were answered."""
+        """A heap of timeouts. It may hold stale items for commands that already have a reply."""
         runner.serve = None
 
     def __len__(self) -> int:
-        """How many clients wait now."""
+        """Return the number of clients that are blocked now."""
         return sum(one.answer is None for places in self.homes.values() for one in places.values())
 
     # ------------------------------------------------------------ entries
     def apply(self, context: Context, commands: Sequence[Argv], ordinal: int) -> int:
-        """Run a WAITING group."""
+        """Apply a WAITING group."""
         name, home, *words = commands[0]
         if name == ASK:
             self._ask(context, home, words, commands[1], ordinal)
@@ -177,7 +176,7 @@ class Waiting:
         return self._over(context, home, int(words[0]), _turns(words[1:]))
 
     def is_retry(self, words: Argv) -> bool:
-        """Whether a group with this first command asks again for a blocking command that waits or was answered."""
+        """Return whether a group with this first command repeats a blocking command that is blocked or has a reply."""
         if words[0] != ASK:
             return False
         known = self.homes.get(words[1], {}).get(int(words[2]))
@@ -192,9 +191,9 @@ class Waiting:
         if known is not None and turn <= known.turn:
             if turn == known.turn and known.answer is not None:
                 self._ask_again(known)
-            return  # else it still waits, or this is a late copy of a command that is over
+            return  # otherwise it is still blocked, or this is a late copy of a finished command
         if known is not None:
-            self._forget(known)  # its client has gone on
+            self._forget(known)  # its client has moved on
         run = _run_of(words)
         resolve = _blocking(argv).resolve
         if resolve is not None:
@@ -218,7 +217,7 @@ class Waiting:
             self.listener.answered(wait)
 
     def _resume(self, wait: Wait, run: Run, now_ms: int) -> bool:
-        """Whether the request was known: its client may have come by way of another node meanwhile."""
+        """Resume a known session request, whose client may have moved to another node. Return False if it is new."""
         try:
             answer = self._sessions.find(run, now_ms)
         except CommandError as error:
@@ -270,7 +269,7 @@ class Waiting:
     def _take_leave(self, context: Context, home: bytes, places: Sequence[Wait], lost: Iterable[Wait]) -> int:
         for wait in places:
             self._forget(wait)
-        # Who was served first gives back last: its element goes to the front.
+        # Undo in reverse order, so that the element served first ends up at the front.
         for wait in sorted(lost, key=lambda one: (one.answered_at, one.since), reverse=True):
             self._bring_back(context, wait)
         self.serve(context)
@@ -279,25 +278,25 @@ class Waiting:
         return len(places)
 
     def _bring_back(self, context: Context, wait: Wait) -> None:
-        """As if nobody had taken it, as far as that is possible now."""
+        """Put back the elements that a command took, as far as is still possible."""
         before, context.db_index = context.db_index, wait.database
-        full, context.full = context.full, False  # an element must not be lost for want of memory,
-        refusal = self._runner.refusal if context.version > 2 else None  # nor of disk; older nodes do lose it
+        full, context.full = context.full, False  # an element must not be lost for lack of memory,
+        refusal = self._runner.refusal if context.version > 2 else None  # or of disk (older versions do lose it)
         if refusal is not None:
             self._runner.refuse(None)
         for argv in wait.undo:
             (reply,) = self._runner.run_together(context, (argv,))
             if not reply or isinstance(reply, CommandError):
-                break  # something else is at that key now
+                break  # the key now holds something else
         context.db_index, context.full = before, full
         if refusal is not None:
             self._runner.refuse(refusal)
         if wait.run is not None:
             self._sessions.forget(wait.run)
 
-    # ------------------------------------------------------------ answers
+    # ------------------------------------------------------------ serving
     def serve(self, context: Context) -> None:
-        """Give what commands have brought to whom waits for it."""
+        """Serve the clients that are blocked on keys that have become ready."""
         before = context.db_index
         while self._ready:
             ready, self._ready = self._ready, {}
@@ -306,7 +305,8 @@ class Waiting:
                 queue = self._queues.get((number, key))
                 while queue and self._try(context, key, next(iter(queue.values()))):
                     pass
-                # Nothing of the first one's kind, or nothing new to it; or a key that some cannot do without is gone.
+                # The first command may want another type or newer data, or a required key may be gone: try the whole
+                # queue.
                 if queue and (context.db.get(key) is not None or (number, key) in self._needed):
                     for wait in list(queue.values()):
                         self._try(context, key, wait)
@@ -327,7 +327,7 @@ class Waiting:
         return True
 
     def _answer(self, wait: Wait, reply: Reply, argv: Argv | None = None) -> None:
-        """``argv`` is the command that has taken something, if any has."""
+        """Give a blocked command its reply. ``argv`` is the command that took elements, if any did."""
         self._note(wait)
         self._dequeue(wait)
         blocking = None if argv is None else lookup(argv).blocking
@@ -342,7 +342,7 @@ class Waiting:
             self.listener.answered(wait)
 
     def pass_time(self, now_ms: int) -> None:
-        """Answer who has waited long enough."""
+        """Send the timeout reply to the commands whose deadline has passed."""
         while self._deadlines and self._deadlines[0][0] <= now_ms:
             wait = self._timed.get(heapq.heappop(self._deadlines)[1])
             if wait is not None:
@@ -350,12 +350,12 @@ class Waiting:
 
     @property
     def next_expiry_ms(self) -> int | None:
-        """A lower bound; None when nobody's time is limited."""
+        """A lower bound on the time of the next timeout, or None if no blocked command has one."""
         return self._deadlines[0][0] if self._timed else None
 
-    # ------------------------------------------------------------ places and queues
+    # ------------------------------------------------------------ bookkeeping
     def _note(self, wait: Wait) -> None:
-        """Called before and after each change: the first takes it out of the sum, the second puts it in."""
+        """XOR a command into the checksum. Call this before a change to remove it, and afterwards to add it again."""
         self.sum ^= xxh3_64_intdigest(msgspec.msgpack.encode(wait.packed()))
 
     def _keep(self, wait: Wait) -> None:
@@ -403,7 +403,7 @@ class Waiting:
             heapq.heapify(self._deadlines)
 
     def _await(self, number: int, key: bytes) -> None:
-        """Have the database tell of changes to the key."""
+        """Make the database report changes to the key."""
         database = self._keyspace.databases[number]
         if database.awaited is None:
             database.awaited = {}
@@ -430,12 +430,12 @@ class Waiting:
 
     # ------------------------------------------------------------ snapshots
     def packed(self) -> list[Packed]:
-        """All, who has waited longest first."""
+        """Serialize all commands for a snapshot, oldest first."""
         found = [one for places in self.homes.values() for one in places.values()]
         return [one.packed() for one in sorted(found, key=lambda one: one.since)]
 
     def restore(self, rows: Iterable[Packed]) -> None:
-        """Take in what :meth:`packed` gave."""
+        """Load the output of :meth:`packed`."""
         for row in rows:
             wait = unpacked(row)
             self._keep(wait)
@@ -445,17 +445,17 @@ class Waiting:
 
 def _blocking(argv: Argv) -> Blocking:
     found = lookup(argv).blocking
-    assert found is not None  # no other command waits
+    assert found is not None  # only blocking commands are queued
     return found
 
 
 def _run_of(words: Argv) -> Run | None:
-    """The session request in the words of an ASK after its home, if there is one."""
+    """Return the session request in the arguments of an ASK that follow the origin, or None."""
     return Run(words[3], int(words[4]), int(words[5])) if len(words) > 3 else None
 
 
 def _turns(words: Sequence[bytes]) -> dict[int, int]:
-    """Clients and their turns."""
+    """Parse alternating client IDs and sequence numbers into a dict."""
     return dict(zip(map(int, words[::2]), map(int, words[1::2]), strict=True))
 
 
@@ -467,29 +467,31 @@ def _keys_of(wait: Wait) -> Iterable[bytes]:
 def asking(
     home: bytes, client: int, turn: int, patience_ms: int, database: int, argv: Argv, run: Run | None = None
 ) -> Group:
-    """Let a client wait, or ask what became of it."""
+    """Build the ASK group that runs a blocking command, or retries one to learn its outcome."""
     numbers = [b"%d" % number for number in (client, turn, patience_ms)]
     session = [] if run is None else [run.session, b"%d" % run.sequence, b"%d" % run.acknowledged]
     return Group(WAITING, database, 2, encode_commands([[ASK, home, *numbers, *session], argv]))
 
 
 def leaving(home: bytes, client: int, turn: int) -> Group:
-    """The client is gone. It got the answers up to ``turn``."""
+    """Build the LEAVE group for a disconnected client that received the replies up to ``sequence``."""
     return _ordering(LEAVE, home, client, turn)
 
 
 def unblocking(home: bytes, client: int, turn: int, *, error: bool) -> Group:
-    """Answer it now."""
+    """Build the UNBLOCK group that ends a blocking command now, with a timeout reply or an error."""
     return _ordering(UNBLOCK, home, client, turn, b"ERROR" if error else b"TIMEOUT")
 
 
 def gone(home: bytes, untold: Iterable[tuple[int, int]]) -> Group:
-    """A node cannot be reached. ``untold``: clients and turns whose answers it was not told."""
+    """Build the GONE group for an unreachable node. ``unsent`` lists the (client, sequence) replies not sent to it."""
     return _ordering(GONE, home, *(number for one in untold for number in one))
 
 
 def over(home: bytes, index: int, given: Iterable[tuple[int, int]]) -> Group:
-    """A node has ended. ``given``: clients and turns whose answers it has given, of those after entry ``index``."""
+    """Build the OVER group for a node that exited. ``delivered`` lists the replies after ``index`` that it
+    delivered.
+    """
     return _ordering(OVER, home, index, *(number for one in given for number in one))
 
 
@@ -499,11 +501,11 @@ def _ordering(name: bytes, home: bytes, *words: int | bytes) -> Group:
 
 
 _WORDS: Final = {ASK: (5, 8), LEAVE: (4,), UNBLOCK: (5,)}
-"""How many each has; GONE any even number, OVER any odd one."""
+"""The valid argument counts of each command. GONE takes any even count and OVER any odd count."""
 
 
 def check(commands: Sequence[Argv]) -> None:
-    """Raise InvariantError unless these are the commands of a WAITING group."""
+    """Raise InvariantError unless the commands form a valid WAITING group."""
     words = commands[0] if commands else []
     name = words[0] if words else b""
     sound = len(words) in _WORDS.get(name, ()) or (
@@ -518,12 +520,12 @@ def check(commands: Sequence[Argv]) -> None:
     if not (
         sound and len(words[1]) <= HOME_BYTES_MAX and all(one.isdigit() and len(one) < DIGITS_MAX for one in numbers)
     ):
-        msg = f"a group about waiting clients has {len(commands)} commands and begins with {words[:3]!r}"
+        msg = f"malformed WAITING group: it has {len(commands)} commands and begins with {words[:3]!r}"
         raise InvariantError(msg)
 
 
 def check_packed(rows: Iterable[Packed]) -> None:
-    """Raise InvariantError unless a snapshot may say this."""
+    """Raise InvariantError unless the blocked commands of a snapshot are valid."""
     for row in rows:
         one = unpacked(row)
         if one.database >= DATABASES or (one.answer is None) == (not one.argv) or (one.argv and not _waits(one.argv)):
@@ -532,7 +534,7 @@ def check_packed(rows: Iterable[Packed]) -> None:
 
 
 def _waits(argv: Argv) -> bool:
-    """Whether it is a command that would wait now."""
+    """Return whether ``argv`` is a command that blocks when it finds no data."""
     try:
         blocking = lookup(argv).blocking
         return blocking is not None and blocking.timeout_ms(argv) is not None

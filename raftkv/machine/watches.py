@@ -1,9 +1,9 @@
 """WATCH, as replicated state.
 
-A watch is registered through the log, so that every replica knows which keys are watched, and checked when the
-transaction's entry is applied. While nothing is watched a write pays one comparison with None. A watch names the log
-index of its registration: the transaction fails when the key was changed by a later entry. A registration that is gone
-(too old, or pushed out) fails the transaction too, which a client must expect of WATCH at any time.
+A watch is registered through the log, so that every replica knows which keys are watched, and is checked when the
+transaction's entry is applied. While nothing is watched, a write costs one extra comparison with None. A watch carries
+the log index of its registration, and the transaction fails if a later entry changed the key. The transaction also
+fails if the registration has expired or was evicted; clients of WATCH must handle failure at any time anyway.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftkv.machine.batch import Watched
 from raftkv.store.keyspace import Keyspace
 
 WATCHES_MAX: Final = 65_536
-"""Keys watched at once; one more pushes out the one registered first."""
+"""The maximum number of watched keys. Watching another evicts the oldest registration."""
 TTL_MS: Final = 600_000
 """A transaction must follow its WATCH within ten minutes."""
 
@@ -28,27 +28,27 @@ class Watch:
     changed_index: int
     registered_ms: int
     expired: bool
-    """The key had already expired when it was watched, though it may not have been removed yet."""
+    """Whether the key had already expired when it was watched, though it may not have been removed yet."""
 
 
 class Listener(Protocol):
-    """Hears of every key that an entry changes. It must not change anything itself."""
+    """Is notified of every key that an entry changes. A listener must not change any state itself."""
 
     def changed(self, database: int, key: bytes) -> None: ...
     def replaced(self) -> None:
-        """All data is another: a snapshot was received."""
+        """Handle the replacement of all data, as when a snapshot is installed."""
         ...
 
 
 class Watches:
-    """Watched keys by (database, key), the one registered longest ago first."""
+    """The watched keys by (database, key), oldest registration first."""
 
     def __init__(self, keyspace: Keyspace, listeners: Sequence[Listener] = ()) -> None:
         self._keyspace = keyspace
         self.listeners = listeners
         self.by_key: dict[tuple[int, bytes], Watch] = {}
         self.index = 0
-        """The entry being applied; set by the machine."""
+        """The index of the entry being applied, set by the state machine."""
 
     def register(self, database: int, key: bytes, index: int, now_ms: int) -> None:
         """Watch ``key`` from entry ``index`` on."""
@@ -60,13 +60,13 @@ class Watches:
                 del self.by_key[next(iter(self.by_key))]
             watch = Watch(index, now_ms, expired)
         if expired and not watch.expired:
-            watch.changed_index = index  # whoever watched it alive must hear of it, though nobody removed it yet
+            watch.changed_index = index  # earlier watchers must see the expiry, even before the key is removed
         watch.registered_ms, watch.expired = now_ms, expired
         self.by_key[place] = watch
         self.hook()
 
     def unchanged(self, watched: Watched) -> bool:
-        """Whether the key is as it was when the watch was registered."""
+        """Return whether the key is unchanged since the watch was registered."""
         watch = self.by_key.get((watched.database, watched.key))
         if watch is None or watch.changed_index > watched.index:
             return False
@@ -77,15 +77,16 @@ class Watches:
         return at_ms is not None and at_ms <= self._keyspace.now_ms
 
     def hook(self) -> None:
-        """Have every database report changes while something is watched, or somebody listens.
+        """Make every database report its changes if any key is watched or a listener is registered.
 
-        By its number, not by itself: SWAPDB exchanges databases, and leaves with each number its callback.
+        The callback is bound to the database number, because SWAPDB swaps databases but leaves each number its
+        callback.
         """
         for number, database in enumerate(self._keyspace.databases):
             database.watched = _Reporter(self, number) if self.by_key or self.listeners else None
 
     def changed(self, database: int, key: bytes) -> None:
-        """``key`` was changed by the entry being applied."""
+        """Record that the entry being applied has changed ``key``, and notify the listeners."""
         watch = self.by_key.get((database, key))
         if watch is not None:
             watch.changed_index = self.index
@@ -93,7 +94,7 @@ class Watches:
             one.changed(database, key)
 
     def collect(self, now_ms: int) -> None:
-        """Forget registrations past their time."""
+        """Remove expired registrations."""
         changed = False
         while self.by_key:
             place = next(iter(self.by_key))

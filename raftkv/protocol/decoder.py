@@ -1,4 +1,4 @@
-"""Bytes from a server to values, for clients.
+"""Decodes RESP replies into Python values, for clients.
 
 =================  ==========================================
 RESP2 and RESP3    Python
@@ -30,9 +30,9 @@ _MISSING: Final = object()
 
 
 class ResponseError(RaftKVError):
-    """An error line of the server. ``code`` is its first word when that is in capitals, else ``ERR``.
+    """An error reply from the server. ``code`` is its first word if that is in upper case, otherwise ``ERR``.
 
-    ``str(error)`` is the line as it came, without ``-``.
+    ``str(error)`` is the line as received, without the leading ``-``.
     """
 
     def __init__(self, line: str) -> None:
@@ -52,9 +52,9 @@ class ReplyParser:
         self._reader = hiredis.Reader(replyError=ResponseError, notEnoughData=_MISSING)
 
     def feed(self, data: bytes) -> list[Any]:
-        """All replies that ``data`` completes, in order.
+        """Return all replies that ``data`` completes, in order.
 
-        Raises ProtocolError when the bytes are no RESP; the connection is of no use then.
+        Raises ProtocolError if the bytes are not valid RESP. The connection must then be closed.
         """
         reader = self._reader
         reader.feed(data)

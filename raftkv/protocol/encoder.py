@@ -1,8 +1,8 @@
-"""Values to bytes: replies in RESP2 and RESP3 (the table is in :mod:`raftkv.protocol.replies`), and commands.
+"""Encodes replies in RESP2 and RESP3 (see the type table in :mod:`raftkv.protocol.replies`), and commands.
 
-Doubles read as Redis 7 writes them: in RESP3 the shortest text that gives the number back, in RESP2 a bulk
-string of ``%.17g``. Dispatch is a dict by type, one for each protocol version; what is sent most (OK, nil, small
-integers, headers of short strings) is made once.
+Doubles are formatted as in Redis 7: in RESP3 as the shortest text that round-trips, in RESP2 as a bulk string of
+``%.17g``. Each protocol version has a dict that maps types to encoders. The most common encodings (OK, nil, small
+integers, headers of short strings) are precomputed.
 
 Source: https://redis.io/docs/latest/develop/reference/protocol-spec/
 """
@@ -160,7 +160,7 @@ _ENCODERS: Final[dict[int, dict[type, _Encode]]] = {
 
 
 def _find(kind: type, table: dict[type, _Encode]) -> _Encode:
-    """The encoder of the nearest base of a type that is not in the table itself, remembered."""
+    """Return the encoder of the nearest base class of a type that is not in the table, and cache it."""
     for base in kind.__mro__:
         if base in table:
             table[kind] = table[base]
@@ -169,7 +169,7 @@ def _find(kind: type, table: dict[type, _Encode]) -> _Encode:
 
 
 def encode(value: Reply, proto: int) -> bytes:
-    """One reply in RESP ``proto`` (2 or 3). Raises TypeError for a value outside the table of replies."""
+    """Encode one reply in RESP version ``proto`` (2 or 3). Raise TypeError for a value that is not a reply type."""
     if value is OK:
         return b"+OK\r\n"
     table = _ENCODERS[proto]
@@ -178,7 +178,7 @@ def encode(value: Reply, proto: int) -> bytes:
 
 
 def encode_many(values: Sequence[Reply], proto: int) -> bytes:
-    """The replies one after the other. Bulk strings and OK, nearly all of them, are encoded in this loop."""
+    """Encode replies back to back. Bulk strings and OK, by far the most common replies, are handled inline."""
     if len(values) > STEP:
         return b"".join([encode_many(part, proto) for part in steps(values)])
     table = _ENCODERS[proto]
@@ -196,15 +196,15 @@ def encode_many(values: Sequence[Reply], proto: int) -> bytes:
 
 
 def encode_command(argv: Sequence[bytes]) -> bytes:
-    """One command as a client sends it: an array of bulk strings."""
+    """Encode one command as a client sends it: an array of bulk strings."""
     return encode_commands((argv,))
 
 
 def encode_commands(commands: Iterable[Sequence[bytes]]) -> bytes:
-    """Commands one after the other, as a client sends them. Raises TypeError when an argument is no bytes.
+    """Encode commands back to back, as a client sends them. Raise TypeError if an argument is not bytes.
 
-    On the server's hot path (it proves that hiredis parsed what came in), so every piece but the first begins
-    with the line end of the piece before: two appends an argument instead of three.
+    This runs on the server's hot path, so every piece but the first begins with the CRLF of the previous piece, which
+    takes two appends per argument instead of three.
     """
     parts: list[bytes] = []
     headers, cached = _NEXT_BULK, _CACHED

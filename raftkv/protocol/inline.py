@@ -13,9 +13,9 @@ from typing import Final
 from raftkv.errors import ProtocolError
 
 _SPACE: Final = b" \t\n\r\v\f"
-"""What separates words (C's isspace)."""
+"""The bytes that separate arguments (C's isspace)."""
 _WORD_END: Final = b" \t\n\r"
-"""What ends a word that is not quoted: Redis leaves out the vertical tab and the form feed."""
+"""The bytes that end an unquoted argument. Redis omits the vertical tab and the form feed here."""
 _ESCAPES: Final = {ord("n"): 10, ord("r"): 13, ord("t"): 9, ord("b"): 8, ord("a"): 7}
 _HEX: Final = b"0123456789abcdefABCDEF"
 _DOUBLE: Final = ord('"')
@@ -25,7 +25,7 @@ _BACKSLASH: Final = ord("\\")
 
 
 def split_inline(line: bytes) -> list[bytes]:
-    """The words of ``line`` (without its line end); empty for a blank line.
+    """Split ``line``, given without its line ending, into arguments. A blank line has none.
 
     Raises ProtocolError (``unbalanced quotes in request``).
     """
@@ -43,7 +43,7 @@ def split_inline(line: bytes) -> list[bytes]:
 
 
 def _word(line: bytes, pos: int) -> tuple[bytes, int]:
-    """The word that starts at ``pos``, and where it ends. A quote may open in the middle of a word."""
+    """Return the argument that starts at ``pos``, and its end. A quote may open in the middle of an argument."""
     word = bytearray()
     end = len(line)
     while pos < end:
@@ -59,7 +59,7 @@ def _word(line: bytes, pos: int) -> tuple[bytes, int]:
 
 
 def _quoted(line: bytes, pos: int, quote: int, word: bytearray) -> int:
-    """Append what stands up to the closing ``quote`` to ``word``; returns the position after it."""
+    """Append the unescaped bytes up to the closing ``quote`` to ``word``. Return the position after the quote."""
     end = len(line)
     while pos < end:
         byte = line[pos]

@@ -1,13 +1,12 @@
-"""Bytes of a client connection to commands.
+"""Parses the bytes of a client connection into commands.
 
-A client sends RESP arrays of bulk strings, or inline commands (lines of words), mixed at will and cut
-anywhere by the network. :class:`ReferenceParser` is incremental, linear in its input however that is cut, and the
-definition: every limit and every error text is decided there. :class:`RequestParser`, which the server uses, is the same
-with a quicker beginning: whole commands in their usual form are cut out by :func:`raftkv.fast.parse`, and the reference
-gets what is left.
+A client sends RESP arrays of bulk strings or inline commands, freely mixed and split anywhere by the network.
+:class:`ReferenceParser` is incremental, runs in linear time however its input is split, and defines every limit and
+error message. :class:`RequestParser`, which the server uses, adds a fast path: :func:`raftkv.fast.parse` extracts
+complete commands in canonical form, and the reference parser handles the rest.
 
-As in Redis 7.0, arrays of zero or negative length and blank lines are skipped, and the two bytes after a
-bulk string are not looked at (such bytes are never ``aligned``).
+As in Redis 7.0, arrays of zero or negative length and blank lines are skipped, and the two bytes after a bulk string
+are not checked (input in which they are not CRLF is never ``aligned``).
 """
 
 from __future__ import annotations
@@ -33,68 +32,70 @@ _ZERO: Final = ord("0")
 _STAR: Final = ord("*")
 _DOLLAR: Final = ord("$")
 _HTTP: Final = frozenset((b"post", b"host:"))
-"""A web page can make a browser send a request here whose body is commands. One of these words stands before any body."""
+"""A web page can make a browser send an HTTP request whose body holds commands. One of these words precedes
+any body.
+"""
 _NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 """A canonical 64-bit number, as Redis' string2ll wants it: no plus, no leading zero, no space."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What one client may declare and leave unfinished. Sizes in bytes."""
+    """Limits on the sizes that a client may declare and on its incomplete input. Sizes are in bytes."""
 
     arguments: int = ARGUMENTS_MAX
-    """Words of one command, its name included."""
+    """The maximum number of arguments of one command, including its name."""
     bulk: int = BULK_BYTES_MAX
-    """One argument."""
+    """The maximum size of one argument."""
     line: int = LINE_BYTES_MAX
-    """An inline command, or the header of an array or bulk string."""
+    """The maximum size of an inline command, or of the header of an array or bulk string."""
     query_buffer: int = QUERY_BUFFER_BYTES_MAX
-    """An incomplete command as it lies in memory between two feeds."""
+    """The maximum size of an incomplete command that is buffered between two reads."""
     unauthenticated: bool = False
-    """Also hold the client to what Redis allows before AUTH: 10 arguments of 16 KiB."""
+    """Whether to also apply the limits that Redis enforces before AUTH: 10 arguments of 16 KiB."""
 
     @property
     def arguments_allowed(self) -> int:
-        """Most words of one command under these limits."""
+        """The effective maximum number of arguments of one command."""
         return min(self.arguments, UNAUTHENTICATED_ARGUMENTS_MAX) if self.unauthenticated else self.arguments
 
     @property
     def bulk_allowed(self) -> int:
-        """Longest argument under these limits."""
+        """The effective maximum size of one argument."""
         return min(self.bulk, UNAUTHENTICATED_BULK_BYTES_MAX) if self.unauthenticated else self.bulk
 
 
 class _UnauthenticatedLimitError(ProtocolError):
-    """A declaration that only AUTH would allow; the stream is intact."""
+    """A declared size exceeds a limit that applies only before AUTH. The stream is still intact."""
 
 
 class ReferenceParser:
-    """Incremental and exact; see the module's text. Bytes in, commands out, no I/O."""
+    """The incremental sans-I/O parser that defines the request syntax. See the module docstring."""
 
     __slots__ = ("_arguments", "_bulk", "_line", "_missing", "_value", "buffered", "error", "limits")
 
     def __init__(self, limits: Limits = Limits()) -> None:
         self.limits = limits
         self.error: ProtocolError | None = None
-        """Why the stream is broken; None while it is not."""
+        """The protocol error that stopped parsing, or None."""
         self.buffered = 0
-        """Bytes of the incomplete command, its headers included."""
+        """The size of the incomplete command, including its headers."""
         self._missing = 0  # arguments still to come; 0 between two commands
         self._arguments: list[bytes] = []
         self._bulk = -1  # length of the argument being read; -1 before its header
-        self._value = bytearray()  # what has come of that argument
-        self._line = b""  # what has come of a header or an inline command
+        self._value = bytearray()  # the part of that argument received so far
+        self._line = b""  # the part of a header or inline command received so far
 
     def feed(self, data: bytes) -> list[list[bytes]]:
-        """All commands that ``data`` completes, in order; see ``error`` afterwards."""
+        """Return all commands that ``data`` completes, in order. Check ``error`` afterwards."""
         commands: list[list[bytes]] = []
         self.consume(data, commands)
         return commands
 
     def consume(self, data: bytes, commands: list[list[bytes]], *, one: bool = False) -> bytes:
-        """Append what ``data`` completes to ``commands``; with ``one`` stop after the first command.
+        """Append the commands that ``data`` completes to ``commands``. With ``one``, stop after the first command.
 
-        Returns the bytes after it (empty unless ``one`` stopped it).
+        Return the unconsumed bytes, which are empty unless ``one`` stopped the parser.
         """
         if self.error is not None:
             self._hold_back(data)
@@ -130,18 +131,20 @@ class ReferenceParser:
         return b""
 
     def authenticated(self) -> None:
-        """Lift the limits that hold before AUTH. If one of them was the error, ``feed(b"")`` goes on."""
+        """Lift the limits that apply before AUTH. If one of them stopped the parser, ``feed(b"")`` resumes it."""
         limits = self.limits
         self.limits = Limits(limits.arguments, limits.bulk, limits.line, limits.query_buffer)
         if isinstance(self.error, _UnauthenticatedLimitError):
             self.error = None
 
     def unauthenticated(self) -> None:
-        """Hold to the limits before AUTH again, from the next declaration on."""
+        """Apply the pre-AUTH limits again, starting with the next header."""
         self.limits = replace(self.limits, unauthenticated=True)
 
     def _hold_back(self, data: bytes) -> None:
-        """Keep what follows a declaration that AUTH may still allow; drop what follows anything else."""
+        """Buffer data that follows a pre-AUTH limit error, since AUTH may still lift it. Drop data after
+        other errors.
+        """
         if isinstance(self.error, _UnauthenticatedLimitError):
             self._line += data
             self.buffered += len(data)
@@ -154,9 +157,9 @@ class ReferenceParser:
         self._arguments, self._value, self._line, self._bulk = [], bytearray(), b"", -1
 
     def _step(self, data: bytes, pos: int) -> tuple[int, list[bytes]]:
-        """Read one header, argument (or what there is of it) or inline command at ``pos``.
+        """Read one header, one argument (or its available part) or one inline command at ``pos``.
 
-        Returns where it ends (``pos`` itself when a line is incomplete) and the command it completed, if any.
+        Return the end position (``pos`` itself if a line is incomplete) and the command that was completed, if any.
         """
         if self._bulk >= 0:
             return self._argument(data, pos)
@@ -173,9 +176,9 @@ class ReferenceParser:
         return self._inline(data, pos)
 
     def _whole_arguments(self, data: bytes, pos: int) -> int:
-        """Take the arguments at ``pos`` that are here as a whole; where they end.
+        """Consume the complete arguments at ``pos`` and return the end position.
 
-        A quick way through commands of many arguments: it stops at anything unusual, for the slow way to judge.
+        This is a fast path for commands with many arguments. It leaves anything irregular to the general code.
         """
         size, longest = len(data), self.limits.bulk_allowed
         append, missing = self._arguments.append, self._missing
@@ -195,7 +198,7 @@ class ReferenceParser:
         return pos
 
     def _taken(self) -> list[bytes]:
-        """The command, if it has all its arguments."""
+        """Return the current command if all its arguments have arrived, otherwise an empty list."""
         if self._missing:
             return []
         command, self._arguments = self._arguments, []
@@ -222,7 +225,7 @@ class ReferenceParser:
         return end
 
     def _header(self, data: bytes, pos: int, short_kind: str, kind: str) -> tuple[int, int]:
-        """The number of the header line at ``pos`` and where the line ends (``pos`` when incomplete)."""
+        """Return the number in the header line at ``pos``, and the end of the line (``pos`` if it is incomplete)."""
         end = data.find(b"\r\n", pos, pos + self.limits.line + _CRLF_BYTES)
         if end < 0:
             if len(data) - pos - data.endswith(b"\r") > self.limits.line:
@@ -262,15 +265,16 @@ class ReferenceParser:
 
 
 class RequestParser(ReferenceParser):
-    """The server's parser of one client connection; see the module's text. Bytes in, commands out, no I/O."""
+    """The server's parser for one client connection: the reference parser with a fast path."""
 
     __slots__ = ("aligned",)
 
     def __init__(self, limits: Limits = Limits()) -> None:
         super().__init__(limits)
         self.aligned = False
-        """After :meth:`feed`: nothing was held before or is now, and the data is exactly the returned commands in their
-        canonical form, so that it may go to the log as it is."""
+        """Whether the data of the last :meth:`feed` was exactly the returned commands in canonical form, with nothing
+        buffered before or after. Such data can go into the log unchanged.
+        """
 
     def feed(self, data: bytes) -> list[list[bytes]]:
         commands: list[list[bytes]] = []
@@ -285,9 +289,9 @@ class RequestParser(ReferenceParser):
 
 
 def parse_commands(data: bytes) -> list[list[bytes]]:
-    """Parse the exact concatenation of commands that ``aligned`` or ``encode_command`` vouch for.
+    """Parse a sequence of complete commands in canonical form, as ``encode_command`` produces.
 
-    Raises ProtocolError when ``data`` is anything else.
+    Raises ProtocolError if ``data`` is anything else.
     """
     commands, end = parse(data, 0, len(data), len(data), len(data))
     if end < len(data):

@@ -1,4 +1,4 @@
-"""Bytes as people read them."""
+"""Formats byte strings for display."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _AS_THEY_ARE: Final = range(0x20, 0x7F)
 
 
 def quote(data: bytes) -> str:
-    """As Redis and its tools show them: in double quotes, with escapes."""
+    """Return ``data`` in double quotes and with escapes, as Redis and redis-cli display it."""
     return (
         '"' + "".join([_NAMED.get(one) or (chr(one) if one in _AS_THEY_ARE else f"\\x{one:02x}") for one in data]) + '"'
     )

@@ -1,4 +1,4 @@
-"""What a command may return. The encoder turns it into RESP2 or RESP3.
+"""The Python types that a command may return, and their encodings in RESP2 and RESP3.
 
 =================  =======================================  ==========================
 Python             RESP2                                    RESP3
@@ -32,7 +32,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 Reply: TypeAlias = Any
-"""One of the types of the table above; nested in containers at will."""
+"""Any type from the table in the module docstring. Containers may be nested."""
 
 OK: Final = "OK"
 QUEUED: Final = "QUEUED"
@@ -48,15 +48,15 @@ class NilArray:
 
 
 NIL_ARRAY: Final = NilArray()
-"""``*-1`` in RESP2, as EXEC (aborted), LPOP key count (missing key) and others answer."""
+"""The null array (``*-1`` in RESP2), returned by an aborted EXEC, by LPOP with a count on a missing key, and others."""
 
 
 class Coordinate(float):
-    """A number that Redis writes without an exponent, and with as many decimals as there are."""
+    """A float that Redis formats without an exponent, with up to 17 decimals."""
 
     @property
     def text(self) -> bytes:
-        """``13.36138933897018433``, ``-5``"""
+        """The formatted number, such as ``13.36138933897018433`` or ``-5``."""
         text = f"{self:.17f}".rstrip("0").rstrip(".")
         return b"0" if text == "-0" else text.encode()
 
@@ -66,23 +66,23 @@ class SetReply(list[Any]):
 
 
 class Push(list[Any]):
-    """Not the answer to a command, or not only: a message, or that a subscription began."""
+    """A push message, such as a pub/sub message or a subscription confirmation."""
 
 
 class Pairs(list[tuple[Any, Any]]):
-    """Member and score, field and value: flat in RESP2, nested pairs in RESP3."""
+    """Pairs such as member and score, or field and value: a flat array in RESP2, nested pairs in RESP3."""
 
     def __init__(self, items: Iterable[tuple[Any, Any]] = ()) -> None:
         super().__init__(items)
 
 
 class Named(list[tuple[Any, Any]]):
-    """Names and what belongs to each, as XREAD answers them; a name may come twice."""
+    """Name and value pairs as XREAD returns them: nested pairs in RESP2, a map in RESP3. A name may repeat."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verbatim:
-    """Text for people (INFO, LOLWUT): ``kind`` is ``txt`` or ``mkd``."""
+    """Human-readable text (INFO, LOLWUT). ``kind`` is ``txt`` or ``mkd``."""
 
     text: bytes
     kind: str = "txt"
@@ -90,14 +90,14 @@ class Verbatim:
 
 @dataclass(slots=True)
 class ByProtocol:
-    """A reply that has another shape in RESP3, as some of RedisJSON's have."""
+    """A reply whose structure differs between RESP2 and RESP3, like some RedisJSON replies."""
 
     resp2: Reply
     resp3: Reply
 
 
 class BigNumber(bytes):
-    """The digits of an integer of any length, as a script may answer one."""
+    """The digits of an integer of any length, which a script may return."""
 
 
 class Raw(bytes):

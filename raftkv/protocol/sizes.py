@@ -1,7 +1,7 @@
-"""How large replies will be, known before they are encoded.
+"""Measures replies before they are encoded.
 
-A short pipeline can ask for a value a thousand times. The replies share its bytes until they are encoded; after that it
-is too late to find that they do not fit the client's output buffer.
+A short pipeline can request the same value a thousand times. The replies share the value's bytes until they are
+encoded, so the check against the client's output buffer limit must come before encoding.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from typing import Final
 from raftkv.protocol.replies import ByProtocol, NilArray, Reply, Verbatim
 
 SMALL: Final = frozenset({str, int, bool, float, type(None), NilArray})
-"""Types of replies whose size does not matter."""
+"""Reply types whose size is negligible."""
 _BYTES: Final = frozenset({bytes})
 
 
 def exceeds(replies: Sequence[Reply], limit: int) -> bool:
-    """Whether the encoded replies take more than ``limit`` bytes (their frames are not counted)."""
+    """Return whether the payload of the replies exceeds ``limit`` bytes. RESP framing is not counted."""
     kinds = {*map(type, replies)}
     if kinds <= SMALL:
         return False
@@ -27,7 +27,7 @@ def exceeds(replies: Sequence[Reply], limit: int) -> bool:
 
 
 def payload_bytes(reply: Reply) -> int:
-    """Bytes of all strings in a reply, at any depth."""
+    """Return the total length of all strings in a reply, at any depth."""
     if isinstance(reply, bytes):
         return len(reply)
     if isinstance(reply, list | tuple):
