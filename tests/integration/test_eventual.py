@@ -1,4 +1,4 @@
-"""Eventual databases with real processes: partitions, kill -9, restarts; and the manual's session as it stands."""
+"""Eventual databases with real processes: partitions, kill -9, restarts, and the example session in the README."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def eventual(make_cluster):
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):
-    """One cluster for tests that leave all nodes up and connected; each begins with an empty database."""
+    """One cluster for the tests that leave all nodes up and connected. Each test begins with an empty database."""
     cluster = Cluster(
         free_layout(3, tmp_path_factory.mktemp("eventual")), eventual="1", databases="carts=1", faults="yes", request_timeout_ms=1500,
     )  # fmt: skip
@@ -65,7 +65,7 @@ def empty(request):
 
 
 def changes_members(cluster, *words):
-    """False: not now. A new cluster notes its members' disks by changes of its own, and there is one at a time."""
+    """Try a membership change. Return False if another is in progress, as when a new cluster records its disks."""
     with redis.Redis(port=cluster.ports[cluster.leader()]) as client:
         try:
             client.execute_command(*words)
@@ -90,7 +90,7 @@ def cluster_wait(condition, what):
 
 
 def agree(cluster, read):
-    """What ``read`` answers on all nodes, as soon as that is the same."""
+    """Wait until ``read`` returns the same value on all nodes, and return that value."""
 
     def same():
         found = [read(client) for client in clients(cluster)]
@@ -104,7 +104,7 @@ def everywhere(cluster, holds):
     cluster_wait(lambda: all(holds(client) for client in clients(cluster)), "the same on all nodes")
 
 
-def test_the_session_of_the_readme(shared, monkeypatch):
+def test_readme_session(shared, monkeypatch):
     section = README.read_text("utf-8").partition("## On both sides of a partition\n")[2].partition("\n## ")[0]
     typed = re.findall(r"^\$ \.venv/bin/raftkv (cli .*)\n((?:(?!\$|```).*\n)*)", section, re.MULTILINE)
     assert len(typed) > 10
@@ -122,7 +122,7 @@ def test_the_session_of_the_readme(shared, monkeypatch):
         assert re.fullmatch(wanted, run.stdout + run.stderr, re.DOTALL), words
 
 
-def test_each_node_alone_takes_writes_and_all_come_to_the_same(shared):
+def test_isolated_nodes_accept_writes_and_converge(shared):
     nodes = clients(shared)
     for node in nodes:
         node.execute_command("FAULT", "CUT", "*")
@@ -143,7 +143,7 @@ def test_each_node_alone_takes_writes_and_all_come_to_the_same(shared):
     assert agree(shared, lambda node: node.lrange("log", 0, -1))
 
 
-def test_nothing_is_lost_with_a_killed_node_and_without_a_majority(eventual):
+def test_no_write_is_lost_after_a_kill_or_without_a_majority(eventual):
     nodes = clients(eventual)
     for number in range(300):
         nodes[0].incr("n")
@@ -161,7 +161,7 @@ def test_nothing_is_lost_with_a_killed_node_and_without_a_majority(eventual):
     eventual.wait_ready()
 
 
-def test_a_member_that_was_away_for_long_gets_the_data_itself(make_cluster):
+def test_long_absent_member_gets_a_full_sync(make_cluster):
     cluster = make_cluster(eventual="1", pending_drain_threshold=100)
     wait_served(cluster)
     nodes = clients(cluster)
@@ -208,11 +208,11 @@ def test_large_values_arrive_in_chunks_while_all_nodes_write_to_them(make_cluste
     agree(cluster, lambda node: node.lrange("list", 0, -1))
     for place in range(3):
         cluster.kill(place)
-    cluster.start(2)  # alone: what it has now comes from the chunks in its log
+    cluster.start(2)  # started alone, so its data comes from the chunks in its log
     cluster_wait(lambda: nodes[2].sismember("set", size - 1) and nodes[2].llen("list") >= size, "the replayed log")
 
 
-def test_what_needs_all_nodes_is_refused(shared):
+def test_commands_that_need_consensus_are_refused(shared):
     node = clients(shared)[0]
     for words in (
         ("SETNX", "k", "v"),
@@ -233,7 +233,7 @@ def test_what_needs_all_nodes_is_refused(shared):
     assert plain.get("a") == "1"
 
 
-def test_our_client_writes_there(shared):
+def test_raftkv_client_can_use_an_eventual_database(shared):
     with RaftKV([f"127.0.0.1:{port}" for port in shared.ports], db=1, decode_responses=True) as client:
         assert client.incr("mine") == 1
         assert client.set("who", "me")
@@ -253,13 +253,13 @@ def test_a_database_with_keys_does_not_become_eventual(make_cluster):
         cluster_wait(
             lambda place=place: "only an empty one can become eventual" in cluster.log(place, 100), "the refusal"
         )
-    for node in clients(cluster):  # those who know nothing of the setting are not disturbed by it
+    for node in clients(cluster):  # nodes without the setting are unaffected
         assert cluster_wait(lambda node=node: node.get("k"), "the key") == "v"
     clients(cluster, 2)[0].set("other", 1)
     assert clients(cluster, 2)[0].execute_command("CRDT.INFO", "other")["writes"] == 1
 
 
-def test_wait_says_how_many_have_it(shared):
+def test_wait_returns_the_number_of_replicas_with_the_write(shared):
     node = clients(shared)[0]
     node.set("k", "v")
     assert node.execute_command("WAIT", 2, 5000) == 2
@@ -272,8 +272,8 @@ def test_wait_says_how_many_have_it(shared):
 
 
 @pytest.mark.parametrize(("fsync", "fails"), [("always", "write+sync"), ("everysec", "sync")])
-def test_a_write_that_the_log_does_not_take_has_no_known_outcome(powered, fsync, fails):
-    """The others may have been told of it. The process ends, as it does when the cluster's log fails."""
+def test_log_write_failure_gives_an_unknown_outcome(powered, fsync, fails):
+    """The write may have reached the peers. The process exits, as it does when the Raft log fails."""
     cluster, powers = powered(3, eventual="1", eventual_fsync=fsync)
     cluster.start_all()
     cluster.wait_ready()
@@ -292,7 +292,7 @@ def test_a_write_that_the_log_does_not_take_has_no_known_outcome(powered, fsync,
     assert int(agree(cluster, lambda node: node.get("n")) or 0) in (known, known + 1)
 
 
-def test_a_new_member_gets_them_and_a_damaged_log_is_named(make_cluster):
+def test_new_member_gets_the_data_and_a_damaged_log_is_reported(make_cluster):
     cluster = make_cluster(spares=1, eventual="1")
     wait_served(cluster)
     with clients(cluster)[0].pipeline(transaction=False) as pipe:
@@ -309,7 +309,7 @@ def test_a_new_member_gets_them_and_a_damaged_log_is_named(make_cluster):
     cluster.kill(3)
     log = next((cluster.members[3].directory / "data" / "eventual-log").glob("*.wal"))
     damaged = bytearray(log.read_bytes())
-    damaged[20] ^= 1  # of its head: what lies at the end could be a write that was torn
+    damaged[20] ^= 1  # in the header: damage at the end could be a torn write
     log.write_bytes(damaged)
     cluster.start(3)
     cluster_wait(lambda: 3 not in cluster.running, "the end of the start")
@@ -320,7 +320,7 @@ def test_a_new_member_gets_them_and_a_damaged_log_is_named(make_cluster):
     cluster_wait(lambda: new.dbsize() == 501, "all keys again")
 
 
-def test_the_log_is_cut_behind_a_snapshot(make_cluster):
+def test_log_is_compacted_after_a_snapshot(make_cluster):
     cluster = make_cluster(nodes=1, eventual="1", snapshot_log_bytes="1mb", segment_bytes="1mb")
     wait_served(cluster)
     node = clients(cluster)[0]
@@ -338,7 +338,7 @@ def test_the_log_is_cut_behind_a_snapshot(make_cluster):
     assert node.get("n3") == "800"
 
 
-def test_a_node_that_was_not_told_follows(make_cluster):
+def test_node_without_the_setting_follows_the_cluster(make_cluster):
     cluster = make_cluster(start=False)
     cluster.variables[0] = {"RAFTKV_EVENTUAL": "1"}
     cluster.start_all()
@@ -353,7 +353,7 @@ def test_a_node_that_was_not_told_follows(make_cluster):
     assert agree(cluster, lambda node: node.dbsize()) == 3
 
 
-def test_a_database_has_a_name_and_its_clients_see_its_mode(shared):
+def test_named_database_and_its_mode_are_visible_to_clients(shared):
     (first, *_), (plain, *_) = clients(shared), clients(shared, 0)
     with RaftKV(shared.addresses, db="carts") as named:
         named.set("k", "v")
@@ -375,7 +375,7 @@ def test_a_database_has_a_name_and_its_clients_see_its_mode(shared):
     assert "eventual databases: 1" in status
 
 
-def test_counters_of_bolt(shared):
+def test_bolt_counter_commands(shared):
     one, two, _ = clients(shared)
     assert one.execute_command("CINCR", "n") == 1
     two.execute_command("CINCRBY", "n", 4)
@@ -385,7 +385,7 @@ def test_counters_of_bolt(shared):
         clients(shared, 0)[0].execute_command("CINCR", "n")
 
 
-def test_what_redis_cli_saves_can_be_imported_again(shared, tmp_path):
+def test_rdb_saved_by_redis_cli_can_be_imported(shared, tmp_path):
     one, two, _ = clients(shared)
     one.set("text", "a", ex=1000)
     one.rpush("list", "a", "b")
@@ -431,7 +431,7 @@ def test_a_token_lets_a_client_read_its_writes_elsewhere(shared):
             two.execute_command("CRDT.WAIT", bad, 1)
 
 
-def test_diff_compares_what_stopped_nodes_have(eventual):
+def test_diff_compares_the_data_of_stopped_nodes(eventual):
     one, _, three = clients(eventual)
     one.hset("hash", "f", "v")
     everywhere(eventual, lambda client: client.hlen("hash") == 1)
@@ -448,8 +448,8 @@ def test_diff_compares_what_stopped_nodes_have(eventual):
     assert "hash" not in done.stdout
 
 
-def test_a_member_that_leaves_has_told_the_others_everything(make_cluster, wait_until):
-    """It is killed, and its disk gone, as soon as its removal is acknowledged."""
+def test_removed_member_has_replicated_all_its_writes(make_cluster, wait_until):
+    """The member is killed, and its disk lost, as soon as its removal is acknowledged."""
     cluster = make_cluster(eventual="1")
     wait_served(cluster)
     leader, leaving = cluster.leader(), cluster.follower()
@@ -522,18 +522,18 @@ def refuses_writes(client):
 
 
 def first_reply_to_a_write(client):
-    """Whether a node that is starting refuses the first write that it answers."""
+    """Return whether a starting node refuses the first write that it replies to."""
     deadline = time.monotonic() + 30
     while True:
         try:
             return refuses_writes(client)
-        except redis.ConnectionError:  # LOADING is one, too
+        except redis.ConnectionError:  # redis-py raises this for LOADING too
             if time.monotonic() > deadline:
                 raise
 
 
 @pytest.mark.parametrize("down", [False, True], ids=["running", "down"])
-def test_a_removed_member_refuses_writes_for_good(make_cluster, wait_until, down):
+def test_removed_member_refuses_writes_permanently(make_cluster, wait_until, down):
     cluster = make_cluster(eventual="1")
     wait_served(cluster)
     leaving = cluster.follower()
@@ -545,8 +545,8 @@ def test_a_removed_member_refuses_writes_for_good(make_cluster, wait_until, down
     if down:
         cluster.start(leaving)
     assert first_reply_to_a_write(client)
-    wait_until(lambda: "takes no more writes" in cluster.log(leaving, 500), "the fence")
-    cluster.kill(*cluster.running)  # no member is left to tell it again
+    wait_until(lambda: "no longer accepts writes" in cluster.log(leaving, 500), "the fence")
+    cluster.kill(*cluster.running)  # no member is left to notify it again
     cluster.start(leaving)
     assert first_reply_to_a_write(client)
     assert client.get("served") == "1"

@@ -1,7 +1,7 @@
 """Oracle: an executable model of the conflict rules in docs/eventual.md, and a driver that compares members with it.
 
 The model shares no code with the product. A node is the set of updates it has received. An update creates facts and
-removes facts that its node could see; what a key shows is a function of the facts that are left.
+removes facts that its node could see. A key's visible value is a function of the facts that remain.
 """
 
 from __future__ import annotations
@@ -36,16 +36,16 @@ KINDS = {
 class Fact(NamedTuple):
     time: int
     what: str
-    """write, add, birth (a container was created) or ttl."""
+    """The kind of fact: write, add, birth (a container was created) or ttl."""
     kind: str = ""
     element: object = ""
     value: object = None
     source: object = None
-    """add: the node's life, and the time of its first add that was still there. ttl: the identity of the value."""
+    """For add: the replica ID and the time of its first surviving add. For ttl: the identity of the value."""
 
 
 class Key:
-    """One key on one node."""
+    """The model of one key on one node."""
 
     def __init__(self, clock):
         self.clock, self.created, self.removed = clock, set(), set()
@@ -59,14 +59,14 @@ class Key:
     # ---------------------------------------------------------------- the rules
     @property
     def kind(self):
-        """Of two types, that of the newest write is shown."""
+        """The visible type, which is the type of the newest write."""
         return next((one.kind for one in reversed(self.facts("write", "add"))), None)
 
     def cell(self, element):
         return [one for one in self.facts("write", "add") if (one.kind, one.element) == (self.kind, element)]
 
     def elements(self):
-        """The newest write is shown, plus all increments that no write or delete has seen."""
+        """Return each element's value: the newest write plus all increments that no write or delete has observed."""
         shown = {}
         for element in sorted({one.element for one in self.facts("write", "add") if one.kind == self.kind}):
             writes = [one.value for one in self.cell(element) if one.what == "write"]
@@ -79,7 +79,7 @@ class Key:
         return frozenset(one.source or one.time for one in strings + self.facts("birth"))
 
     def deadline(self):
-        """The longest TTL wins, unless the value was replaced by one that has none."""
+        """Return the expiry time. The longest TTL wins, unless the value was replaced by a value without one."""
         ttls = self.facts("ttl")
         known = {one for ttl in ttls for one in ttl.source}
         if any(one.kind == "string" and one.time not in known for one in self.facts("write")):
@@ -144,7 +144,7 @@ class Key:
             self.put("write", kind, words[0], words[-1])
 
     def drop_hidden(self, kind):
-        """The next write removes the type that lost, with the TTL that a string was written with."""
+        """Remove the losing type, as the next write does, along with the TTL that a string was written with."""
         self.removed |= {one for one in self.facts() if one.kind not in ("", kind)}
         if kind == "string":
             self.removed |= set(self.facts("birth"))
@@ -154,7 +154,7 @@ class Key:
         self.put("ttl", "", "", at, self.identity())
 
     def shown(self):
-        """In the form of ``Node.content``."""
+        """Return the visible value and deadline in the form of ``Node.content``."""
         kind, elements = self.kind, self.elements()
         text = {str(element).encode(): str(value).encode() for element, value in elements.items()}
         value = {
@@ -168,7 +168,7 @@ class Key:
 
 
 def _commands(random, kinds, unique):
-    """One command, or a transaction. Values and deadlines are unique, so that every winner can be told from a loser."""
+    """Draw one command or a transaction. Values and deadlines are unique, so winners and losers are distinguishable."""
     element, number, at = random.choice("xyz"), next(unique), BEGAN_MS + 10**8 + random.randrange(10**8)
     choices = {
         "string": [("SET", number), ("SET", number, "PXAT", at), ("INCRBY", number), ("INCRBY", 1), ("APPEND", 1)],
@@ -211,7 +211,7 @@ def _sync(world, a, b):
 
 
 def check_against_model(seed, steps=60):
-    """Raises AssertionError, with the seed and the history, at the first difference."""
+    """Run a random history. Raise AssertionError, with the seed and the history, at the first difference."""
     random, clock, unique = Random(seed), count(1), count(1000, 1000)
     world = EventualWorld(seed, drain_threshold=random.choice((2, 10_000)), drain_delay_s=0.005)
     kinds = random.sample(("string", "hash", "set", "zset", "list"), random.choice((1, 1, 1, 2)))

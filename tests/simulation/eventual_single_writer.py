@@ -1,4 +1,4 @@
-"""Oracle: with one writer, an eventual database answers exactly like a linearizable one, on every node."""
+"""Oracle: with one writer, an eventual database replies exactly like a linearizable database, on every node."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ TEMPLATES = {
         COPY K K REPLACE; EVAL RESTORING 2 K K T; PTTL K; EXISTS K K; TYPE K""",
     "database": "FLUSHDB; FLUSHALL; CLEAR",
 }
-"""Commands by group. The words of WORDS stand for a random choice."""
+"""Command templates by group. Each placeholder from PLACEHOLDERS is replaced by a random choice."""
 READS = {
     "string": "BITCOUNT K; BITFIELD_RO K GET u4 4; BITPOS K 1; GETBIT K 6; LCS K K; SUBSTR K 0 1",
     "hash": "HGETALL K; HKEYS K; HVALS K; HSTRLEN K V; HRANDFIELD K 100; HSCAN K 0 COUNT 100",
@@ -54,7 +54,7 @@ READS = {
     "list": "LLEN K; SORT_RO K ALPHA",
     "key": "TTL K; EXPIRETIME K; PEXPIRETIME K; TOUCH K K; KEYS *",
 }
-"""Sent to every node at the end. Their replies are compared in any order: nodes keep sets and hashes in different ones."""
+"""Reads sent to every node at the end. Replies are compared unordered, as nodes order sets and hashes differently."""
 COMMANDS = {group: [one.split() for one in text.split(";")] for group, text in TEMPLATES.items()}
 WORDS = {
     "K": ("a", "a", "b", "{a}c"),
@@ -76,7 +76,7 @@ return replies"""
 
 
 def _swarm(random):
-    """A few commands and words for one seed. Rare sequences on one key are far more likely among few."""
+    """Pick a subset of commands and values for one seed (swarm testing), which makes rare sequences far more likely."""
     kinds = random.sample(("string", "hash", "set", "zset", "list"), random.choice((1, 1, 2)))
     templates = [one for kind in kinds for one in random.sample(COMMANDS[kind], len(COMMANDS[kind]) * 2 // 3)]
     templates += random.sample(COMMANDS["key"], 6) + random.sample(COMMANDS["database"], random.random() < 0.2)
@@ -91,7 +91,7 @@ def _command(random, templates, choices):
 
 
 def _request(random, swarm):
-    """How commands are sent, and the commands."""
+    """Draw a request: how its commands are sent, and the commands."""
     commands = [_command(random, *swarm) for _ in range(random.choice((1, 1, 2, 3, 6)))]
     way = random.choice(("pipeline", "transaction", "script"))
     if any(argv[0] == b"SPOP" for argv in commands):  # its reply is in no particular order
@@ -130,9 +130,9 @@ def _assert_reads(node, keyspace, choices, seed):
 
 
 def removed_member_writes(random):
-    """Whether a removed member takes a write some time later, perhaps after a restart. The production fence decides."""
+    """Return whether a removed member accepts a write later, perhaps after a restart. The production fence decides."""
     with TemporaryDirectory() as directory:
-        raft = Raft(directory)  # cut off before the removal reached its log: it still takes itself for a member
+        raft = Raft(directory)  # partitioned before the removal reached its log: it still believes it is a member
         fence = raft.start()
         fence.announce_removal()
         if random.random() < 0.5:
@@ -142,9 +142,9 @@ def removed_member_writes(random):
 
 
 def _disturb(world, writer):
-    """Break something now and then. Returns the writer, and whether a member was replaced.
+    """Inject a random fault occasionally. Return the writer, and whether a member was replaced.
 
-    The writer moves only when every node has all its writes.
+    The writer changes only when every node has all its writes.
     """
     random = world.random
     chance, (a, b) = random.random(), random.sample(world.names, 2)
@@ -176,7 +176,7 @@ def drain(world):
 
 
 def check_single_writer(seed, form, requests=120):
-    """Raises AssertionError, with the seed and the last requests, at the first difference."""
+    """Run a random history. Raise AssertionError, with the seed and the last requests, at the first difference."""
     random = Random(seed)
     world = EventualWorld(seed, form=form, drain_threshold=random.choice((3, 10_000)), drain_delay_s=0.01)
     swarm = _swarm(random)

@@ -1,4 +1,4 @@
-"""Eventual databases over a network that loses links, with nodes that die: all come to the same, and nothing is lost."""
+"""Eventual databases converge and lose nothing under link failures and node crashes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def disturb(world, crashes):
 
 
 @pytest.mark.parametrize("profile", ["partitions", "crashes", "clocks", "storm"])
-def test_raftkv_sim_plays_them(profile):
+def test_simulator_profiles_find_no_violation(profile):
     for seed in (1, 2, 5):
         result = run(Plan(seed, profile, engine=EVENTUAL))
         assert not result.violation, result.violation
@@ -42,14 +42,14 @@ def test_raftkv_sim_plays_them(profile):
     "profile", ["calm", "partitions", "asymmetric", "crashes", "blackout", "churn", "clocks", "storm", "expiry"]
 )
 @pytest.mark.parametrize("nodes", [3, 5])
-def test_raftkv_sim_plays_them_for_minutes(profile, nodes):
+def test_simulator_profiles_find_no_violation_in_a_soak(profile, nodes):
     found = [run(Plan(seed, profile, nodes, engine=EVENTUAL)) for seed in range(1, 200)]
     assert [one.violation for one in found if one.violation] == []
 
 
 @pytest.mark.parametrize("threshold", [3, 10_000], ids=["whole-shards", "operations"])
 @pytest.mark.parametrize("seed", range(12))
-def test_all_come_to_the_same(seed, threshold):
+def test_replicas_converge(seed, threshold):
     world = EventualWorld(seed, drain_threshold=threshold, drain_batch=2, drain_delay_s=0.01)
     for _ in range(600):
         if world.random.random() < 0.7:
@@ -73,7 +73,7 @@ def test_all_come_to_the_same(seed, threshold):
 
 @pytest.mark.parametrize("threshold", [3, 10_000], ids=["whole-shards", "operations"])
 @pytest.mark.parametrize("seed", range(6))
-def test_counters_are_the_sum_of_what_was_counted(seed, threshold):
+def test_counters_equal_the_sum_of_all_increments(seed, threshold):
     world = EventualWorld(100 + seed, drain_threshold=threshold, drain_batch=2, drain_delay_s=0.01)
     counted = dict.fromkeys("abc", 0)
     added = set()
@@ -94,7 +94,7 @@ def test_counters_are_the_sum_of_what_was_counted(seed, threshold):
         assert set(member.run("SMEMBERS", "set")) == added
 
 
-def test_a_clock_that_is_far_ahead_is_not_believed_until_its_time_has_come():
+def test_writes_from_a_clock_far_ahead_are_deferred_until_their_time():
     world = EventualWorld(1, skew_ms=1000)
     world.members["n1"].skew_ms = 3000
     world.members["n1"].run("SET", "k", "from the future")
@@ -108,7 +108,7 @@ def test_a_clock_that_is_far_ahead_is_not_believed_until_its_time_has_come():
     assert {one.run("GET", "k") for one in world.members.values()} == {b"from the future"}
 
 
-def test_what_has_expired_waits_for_those_who_may_have_given_it_more_time():
+def test_expired_key_is_kept_until_all_members_could_have_extended_it():
     world = EventualWorld(2)
     world.members["n1"].run("SET", "k", "v", "PX", 500)
     world.settle(0.1)
@@ -125,13 +125,13 @@ def test_what_has_expired_waits_for_those_who_may_have_given_it_more_time():
 
 
 @pytest.mark.parametrize("bad", [Message(1, 0, {256: []}), Message(1, 0, {-1: []}), Message(2, 0, shards={999: []}), Message(2, 0, ask=[256]), Message(2, 0, wants=[-1])])  # fmt: skip
-def test_a_shard_that_is_none_is_refused(bad):
+def test_invalid_shard_number_is_refused(bad):
     world = EventualWorld(6)
     with pytest.raises(ProtocolError, match="cannot be read"):
         world.members["n1"].exchange.receive("n2", encode(bad), 0.0)
 
 
-# ------------------------------------------------------------------ subtle cases, and bugs that they find
+# ------------------------------------------------------------------ edge cases, and the bugs that they detect
 def a_node_that_is_behind_appends():
     world = EventualWorld(3, skew_ms=60_000)
     world.members["n2"].skew_ms = -30_000
@@ -218,20 +218,20 @@ CASES = [
 
 
 @pytest.mark.parametrize("case", [case for case, _ in CASES[:3]])
-def test_a_subtle_case(case):
+def test_edge_case(case):
     case()
 
 
 @pytest.mark.parametrize(("case", "bug"), CASES)
-def test_a_planted_bug_is_found(case, bug, monkeypatch):
+def test_injected_bug_is_detected(case, bug, monkeypatch):
     bug(monkeypatch)
-    with pytest.raises(Exception):  # noqa: B017 -- however it shows
+    with pytest.raises(Exception):  # noqa: B017 -- the bug may show as any exception
         case()
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_what_was_refused_for_its_date_is_not_forgotten(seed):
-    """Clocks jump further than others put up with, and back, while operations are on their way."""
+def test_operations_refused_for_clock_skew_are_not_lost(seed):
+    """Clocks jump beyond the tolerated skew and back while operations are in flight."""
     world = EventualWorld(seed, latency_s=0.02)
     for number in range(600):
         if world.random.random() < 0.05:

@@ -26,7 +26,7 @@ REMOVE = {"set": ("SREM", "k"), "hash": ("HDEL", "k"), "zset": ("ZREM", "k"), "l
 
 
 def behind(kind, seed=1, **options):
-    """Two members, just reconnected. n2 has the first 20 elements of a value and needs a full sync."""
+    """Return two members that have just reconnected. n2 has the first 20 elements of a value and needs a full sync."""
     world = EventualWorld(seed, nodes=2, drain_threshold=3, chunk_cells=10, **options)
     for one in range(SIZE):
         if one == 20:
@@ -117,7 +117,7 @@ def test_a_sync_finishes_although_each_step_has_more_writes_than_a_chunk_has_cel
     pytest.fail("the value did not arrive")
 
 
-def test_a_sync_finishes_although_it_takes_longer_than_the_feed_lasts(monkeypatch):
+def test_a_sync_finishes_although_it_outlasts_the_backlog(monkeypatch):
     world = EventualWorld(1, nodes=2, drain_threshold=3)
     world.sever("n1", "n2")
     sender = world.members["n1"]
@@ -167,7 +167,7 @@ def test_a_transfer_that_became_unnecessary_is_dropped_and_does_not_block_snapsh
     assert not receiver.store.staged
 
 
-def test_a_shard_that_waits_for_a_member_keeps_the_writes_that_were_skipped_for_it():
+def test_queued_full_sync_includes_the_writes_that_were_skipped_for_it():
     world = EventualWorld(1, drain_threshold=3, chunk_cells=1, check_s=1000)
     first, _, third = world.members.values()
     for a, b in list(world.links):
@@ -234,7 +234,7 @@ def test_expiry_keeps_up_when_every_member_writes_between_two_steps(monkeypatch)
     monkeypatch.setattr(retention, "EXPIRED_A_STEP", 5)
     world, batch = EventualWorld(1), 20
     world.settle(0.1)
-    for member in world.members.values():  # one step in each turn, as on a node whose clients never pause
+    for member in world.members.values():  # one step per iteration, as on a node whose clients never pause
         monkeypatch.setattr(member.exchange, "forget", lambda now, step=member.exchange.forget: step(now) and False)
     for turn in range(40):
         for name, member in world.members.items():

@@ -23,7 +23,7 @@ VALUE = b"v" * 4000
 
 
 class Caches:
-    """Calls each member's evictor where the service does."""
+    """Simulated members with evictors, which are called at the same points as in the service."""
 
     def __init__(self, policy="allkeys-lru", nodes=3, **limits):
         self.world = EventualWorld(1, nodes, **limits)
@@ -124,13 +124,13 @@ def test_members_that_waited_for_each_other_do_not_all_evict_at_once():
     assert [name for name, one in caches.machines.items() if one.memory.evicted_keys] == ["n1"]
 
 
-def test_writes_that_a_member_applies_in_later_steps_are_not_taken_for_its_own():
+def test_remote_writes_applied_in_later_steps_are_not_counted_as_local():
     caches = Caches(nodes=2)
     caches.write("n1", "key", 520)
     caches.converge()
     caches.world.members["n1"].transaction([("SET", n, "v", "EX", 1000) for n in range(3 * APPLIED_A_STEP)])
     caches.evictors["n1"].after_commands()
-    for _ in range(50):  # as in the service, where received records start a turn
+    for _ in range(50):  # as in the service, where received records schedule request processing
         caches.world.step(0.02)
         caches.evictors["n2"].after_commands()
     caches.converge()

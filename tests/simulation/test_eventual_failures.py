@@ -1,4 +1,4 @@
-"""Unexpected exceptions in eventual databases: the node goes on, and memory never disagrees with the log."""
+"""Unexpected exceptions in eventual databases: the node keeps running, and memory never disagrees with the log."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class InjectedError(Exception):
 
 @pytest.fixture
 def reports(monkeypatch):
-    """The keys that stores report, None for a failure without a quarantine. Other exceptions fail the test."""
+    """Collect the keys that stores report (None for a failure without quarantine). Other exceptions fail the test."""
     found = []
 
     def report(error, _database, key):
@@ -53,7 +53,7 @@ def inject(monkeypatch, owner, name, fails, *, after=False):
 
 
 def poison(monkeypatch):
-    """The known class of bug: a value that cannot be shown once it has met an increment."""
+    """Inject a known class of bug: a value that cannot be read once it is merged with an increment."""
     inject(monkeypatch, contents, "shown", lambda cell, _: cell.sums and b"poison" in cell.writes.values())
 
 
@@ -98,7 +98,7 @@ def test_a_command_that_fails_before_any_change_was_not_executed(monkeypatch, re
         ("EVAL", "for _, m in ipairs{'b', 'bad', 'd'} do redis.pcall('ZADD', 'z', 2, m) end", 0),
     ],
 )
-def test_what_a_failed_command_changed_is_logged_and_replicated(monkeypatch, reports, words):
+def test_changes_of_a_failed_command_are_logged_and_replicated(monkeypatch, reports, words):
     world = EventualWorld(1)
     node = world.members["n1"]
     node.run("ZADD", "z", 1, "a")
@@ -145,7 +145,7 @@ def test_a_change_that_cannot_be_logged_is_discarded_and_a_peer_restores_the_key
 
 
 # ------------------------------------------------------------------ merges and replay
-def test_a_key_that_cannot_be_merged_is_reported_and_other_keys_go_on(monkeypatch, reports):
+def test_unmergeable_key_is_reported_and_other_keys_keep_working(monkeypatch, reports):
     world = poisoned_world(monkeypatch)
     assert reports == [b"k"] * 3
     world.members["n3"].run("SET", "{k}later", "too")
@@ -208,7 +208,7 @@ def test_a_snapshot_with_a_key_that_cannot_be_merged_loads(monkeypatch, reports)
     assert copy.content() == {b"{k}other": (("string", b"kept"), None)}
 
 
-def test_a_shard_with_a_quarantined_key_is_withheld_from_a_member_that_needs_it_whole(monkeypatch, reports):
+def test_shard_with_a_quarantined_key_is_withheld_from_a_full_sync(monkeypatch, reports):
     world = EventualWorld(1, nodes=2, drain_threshold=1)
     one, two = world.members.values()
     one.run("SET", "k", "old")

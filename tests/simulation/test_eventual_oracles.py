@@ -134,7 +134,7 @@ def test_an_injected_bug_is_found(monkeypatch, bug, check, first_seed):
 
 # ------------------------------------------------------------------ known cases
 def concurrently(before, here, there, form=2):
-    """All nodes have ``before``. Then n1 runs ``here`` and n3 runs ``there``, and all receive both."""
+    """Replicate ``before`` to all nodes, run ``here`` on n1 concurrently with ``there`` on n3, and converge."""
     world = EventualWorld(1, form=form)
     for name, commands in (("n2", before), ("n1", here), ("n3", there)):
         for words in commands.split(";"):
@@ -181,7 +181,7 @@ def test_the_ttl_after_concurrent_writes(before, here, there, ttl):
 
 @FORMATS
 @pytest.mark.parametrize("add", ["INCR k", "HINCRBY k f 1", "ZINCRBY k 1 m"])
-def test_expire_works_after_a_delete_met_an_increment(add, form):
+def test_expire_works_after_a_delete_concurrent_with_an_increment(add, form):
     world = EventualWorld(1, form=form)
     world.members["n2"].run(*add.split())
     world.settle(0.1)
@@ -198,7 +198,7 @@ def test_expire_works_after_a_delete_met_an_increment(add, form):
 @pytest.mark.parametrize(
     ("here", "there"), [("DEL k", "EXPIRE k 9000"), ("SREM k a", "SREM k b"), ("SREM k a b", "PING")]
 )
-def test_the_ttl_of_a_key_that_is_gone_is_collected(here, there):
+def test_the_ttl_of_a_removed_key_is_collected(here, there):
     world = concurrently("SADD k a b; EXPIRE k 1000", here, there)
     world.settle(2)
     for member in world.members.values():
@@ -206,7 +206,7 @@ def test_the_ttl_of_a_key_that_is_gone_is_collected(here, there):
         assert not member.store.graves
 
 
-def test_the_millisecond_that_stands_for_persist_is_a_deadline_too():
+def test_the_persist_sentinel_is_usable_as_a_deadline():
     world = concurrently(f"SET k v PXAT {FOREVER}", "PING", "PING")
     assert {one.run("PEXPIRETIME", "k") for one in world.members.values()} == {FOREVER + 1}
 

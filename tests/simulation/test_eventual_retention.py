@@ -10,7 +10,7 @@ BUDGET = 20_000
 
 
 def without_n3(*before, **limits):
-    """A cluster in which n3 ran ``before`` and was then cut off."""
+    """Return a cluster in which n3 ran ``before`` and was then partitioned."""
     world = EventualWorld(1, grace_s=0.5, retained_bytes=BUDGET, **limits)
     for words in before:
         world.members["n3"].run(*words.split())
@@ -22,7 +22,7 @@ def without_n3(*before, **limits):
 
 
 def churn(world, turns):
-    """Create keys that are soon gone. Returns the most keys that a present member tracked."""
+    """Create short-lived keys. Return the largest number of keys that a present member tracked."""
     most = 0
     for turn in range(turns):
         node, name = world.members[("n1", "n2")[turn % 2]], world.wall.ms

@@ -1,4 +1,4 @@
-"""Replicas of eventual databases without a network: a test says who hears what, and when."""
+"""Replicas of eventual databases without a network. Each test decides which operations are delivered, and when."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["DATABASE", "Node", "Wall", "assert_digests_are_current", "plain"]
 
 
 class Node(sim.Node):
-    """``log`` has all operations that are known here, in the order in which they came."""
+    """A replica whose ``log`` has all operations that it has applied, in order."""
 
     def __init__(self, *arguments, **options):
         super().__init__(*arguments, **options)
@@ -24,7 +24,7 @@ class Node(sim.Node):
         self.raws = []
 
     def answer(self, keyspace, runner, pipeline):
-        """The replies to many commands at once, of this node and of a plain database."""
+        """Run a pipeline on this node and on a plain database, and return both results."""
         self.store.keyspace.now_ms = keyspace.now_ms = self.store.clock.now_ms
         self.commands += 1
         raw = b"".join(encode_command([word.encode() for word in one]) for one in pipeline)
@@ -39,23 +39,23 @@ class Node(sim.Node):
         self.raws += [raw for _, _, raw in told]
         self.log += [decode_operation(raw) for _, _, raw in told]
 
-    # ---------------------------------------------------------------- the others
+    # ---------------------------------------------------------------- replication
     def hear(self, other, most=1 << 30):
-        """Operations that ``other`` knows, in its order, as they would come over a link."""
+        """Apply the operations of ``other`` in its order, as they would arrive over a link."""
         for operation in list(other.log):
             if not most:
                 return
             copy = decode_operation(encode(operation))
             assert copy == operation
             if operation.needs(self.store.seen[operation.place]) is not None:
-                assert other.partial, "what an operation takes the place of comes before it"
+                assert other.partial, "an operation must follow the writes that it supersedes"
                 continue
             if self.take(copy):
                 self.log.append(operation)
                 most -= 1
 
     def take(self, operation):
-        """Every other node by the way for many."""
+        """Apply one operation. Odd-numbered nodes try the fast path for strings first."""
         if self.name % 2:
             at, told = self.store.receive_strings([encode(operation)], 0, None, self.wall.ms + 60_000)
             if at:
@@ -65,7 +65,7 @@ class Node(sim.Node):
     partial = False
 
     def copy_shards(self, other, shards=range(SHARDS)):
-        """States of whole shards, in place of operations."""
+        """Merge the full shard states of ``other``, instead of its operations."""
         for shard in shards:
             if other.store.seen[shard]:
                 rows = [decode_row(row) for row in rows_of(other.store, shard)]
@@ -73,7 +73,7 @@ class Node(sim.Node):
 
 
 def assert_digests_are_current(node):
-    """The incremental digests equal those of a store that is built from this one's state."""
+    """Assert that the incremental digests equal those of a store rebuilt from the node's state."""
     copy = Node(node.wall)
     copy.copy_shards(node)
     assert copy.store.views[DATABASE].digests == node.store.views[DATABASE].digests

@@ -1,7 +1,7 @@
-"""Two states that get the same commands: one by :mod:`raftkv.fast`, the other by the functions that define them.
+"""Differential testing of :mod:`raftkv.fast`: two states get the same commands, on the fast and on the general path.
 
-``python -m tests.unit.fast_twins SECONDS [SEED]`` goes on for so much processor time, with damaged bytes among the rest:
-``make soak`` runs it with sanitizers.
+``python -m tests.unit.fast_twins SECONDS [SEED]`` fuzzes for that much CPU time, including with damaged input. ``make
+soak`` runs it with sanitizers.
 """
 
 from __future__ import annotations
@@ -51,27 +51,27 @@ USUAL = Group(
         "score": (b"0", b"-0", b"-0.0", b"1", b"2.5", b"-.5", b"5.", b".", b"1.2.3", b"0.1", b"0.2", b"99999999999999999", b"1e3", b"0.1234567890123456"),
     },
 )  # fmt: skip
-"""What the others rarely have: lives that end while we look, and what is just not too long."""
+"""Fast-path commands with cases that the other groups rarely have: TTLs that expire mid-test, and boundary sizes."""
 
 
 class Twins:
-    """The same commands on two states: from their bytes, and one by one by their functions."""
+    """Runs the same commands on two states, on the fast path and on the general path, and compares them."""
 
     def __init__(self, *, counted: bool = False) -> None:
         self.quick, self.slow = StateMachine(), StateMachine()
         self.heard: tuple[set[bytes], set[bytes]] = set(), set()
-        """Keys that each has told of: they decide about transactions, so that replicas must agree."""
+        """The keys that each state has reported as changed. They decide WATCH, so replicas must agree."""
         for machine, heard in zip((self.quick, self.slow), self.heard, strict=True):
             machine.keyspace[0].watched = heard.add
         self.quick.keyspace[0].ledger = fast.Ledger(1) if counted else None
 
     def now(self, machine: StateMachine, moment: int) -> Context:
-        """What commands see at ``moment`` ms after the beginning, or later if time has passed that."""
+        """Return a context at ``moment`` ms after the start, or later if the machine's time has passed that."""
         machine.stamp_ms = machine.keyspace.now_ms = max(machine.stamp_ms, NOW_MS + moment)
         return Context(machine.keyspace, 0, 1, Random(1))
 
     def run(self, commands: list[list[bytes]], proto: int, moment: int) -> None:
-        """As a pipeline; proto 0: as a follower."""
+        """Run the commands as a pipeline. ``proto`` 0 discards the replies, as a follower does."""
         replies = self.slow.runner.run(self.now(self.slow, moment), commands)
         raw = encode_commands(commands)
         answered = self.quick.runner.answer(self.now(self.quick, moment), raw, len(commands), proto, ROOM)
@@ -82,7 +82,7 @@ class Twins:
         self.compare()
 
     def run_apart(self, commands: list[list[bytes]], proto: int, moment: int) -> None:
-        """As many senders of one command each, up to the first that is unusual."""
+        """Run the commands as if from one client each, up to the first that needs the general path."""
         rows = [encode_commands([one]) for one in commands]
         replies, misses = self.quick.runner.answer_each(self.now(self.quick, moment), rows, proto)
         expected = self.slow.runner.run(self.now(self.slow, moment), commands[: len(replies)])
@@ -91,7 +91,7 @@ class Twins:
         self.compare()
 
     def run_bytes(self, data: Buffer, proto: int, moment: int) -> None:
-        """Whatever it is, the commands that were done are those up to where it stopped."""
+        """Run arbitrary bytes, and check that exactly the commands before the stopping point were executed."""
         self.now(self.quick, moment)
         at, done, misses, replies = self.quick.keyspace[0].run(data, 0, 1 << 20, proto, writes=True)
         commands = parse_commands(bytes(data)[:at])
@@ -101,7 +101,7 @@ class Twins:
         self.compare()
 
     def compare(self) -> None:
-        """Both have the same content in the same order, and know what has changed."""
+        """Assert that both states have the same content in the same order, and reported the same changes."""
         assert self.heard[0] == self.heard[1]
         for heard in self.heard:
             heard.clear()
@@ -116,7 +116,7 @@ class Twins:
                 assert list(quick.items()) == list(slow.items())
 
     def play(self, rng: Random, rounds: int) -> None:
-        """Random commands of all kinds while time goes by."""
+        """Run random commands of all kinds while time advances."""
         moment = 0
         for _ in range(rounds):
             moment += rng.choice((0, 0, 1, 400, 1100))
@@ -128,7 +128,7 @@ class Twins:
 
 
 def damaged(data: bytes, rng: Random) -> bytes:
-    """``data`` with pieces lost, doubled, changed or moved."""
+    """Return ``data`` with pieces removed, doubled or replaced."""
     made = bytearray(data)
     for _ in range(rng.randint(1, 4)):
         start = rng.randrange(len(made) + 1)
@@ -149,7 +149,7 @@ def damaged(data: bytes, rng: Random) -> bytes:
 
 
 def play_bytes(twins: Twins, rng: Random) -> None:
-    """Valid, damaged and meaningless bytes to every function."""
+    """Feed valid, damaged and random bytes to every function."""
     commands = rng.choice((USUAL, *GROUPS)).generate(rng, rng.randint(1, 20))
     data = rng.choice(
         (encode_commands(commands), damaged(encode_commands(commands), rng), rng.randbytes(rng.randint(0, 99)))
@@ -157,7 +157,7 @@ def play_bytes(twins: Twins, rng: Random) -> None:
     limits = rng.randint(0, 30), rng.choice((0, 1, 3, 1 << 20, 2**63 - 1)), rng.choice((0, 5, 1 << 20, 2**63 - 1))
     exact = array(
         "B", list(data)
-    )  # not a byte more: bytes have a zero behind their end, which would hide a step beyond it
+    )  # exactly sized: a bytes object has a trailing zero, which would hide an overrun
     assert fast.parse(exact, 0, *limits) == plain.parse(data, 0, *limits)
     found = fast.scan(exact, limits[2])
     if found is not None and found[1] != plain.HERE:
@@ -166,7 +166,7 @@ def play_bytes(twins: Twins, rng: Random) -> None:
 
 
 def play_sockets(rng: Random) -> None:
-    """Clients that send anything, and are answered; some are gone by then."""
+    """Fuzz the socket functions with clients that send arbitrary bytes, some of which disconnect before the reply."""
     pairs = [socket.socketpair() for _ in range(rng.randint(1, 12))]
     seats = {}
     for near, far in pairs:
@@ -194,7 +194,7 @@ def play_sockets(rng: Random) -> None:
 
 
 def main(seconds: float, seed: int) -> None:
-    """Until so much processor time has gone by."""
+    """Fuzz until ``seconds`` of CPU time have been used."""
     assert fast.FORM == "c"
     rounds = 0
     while time.process_time() < seconds:

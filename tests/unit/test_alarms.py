@@ -1,4 +1,4 @@
-"""Alarms: the same on every replica, in snapshots, and against every command that may take space."""
+"""Alarms are the same on every replica, survive snapshots, and refuse every command that may use space."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def cleared(node="n2"):
 
 
 def full(**options):
-    """A replica that holds a key of each type, with an alarm standing."""
+    """Return a replica that holds a key of each type and has an active alarm."""
     replica = Replica(**options)
     replica.apply(
         plain(
@@ -48,8 +48,8 @@ def full(**options):
     return replica
 
 
-# ------------------------------------------------------------ what is refused
-def test_what_may_take_space_is_refused_and_the_rest_goes_on():
+# ------------------------------------------------------------ refused commands
+def test_commands_that_may_use_space_are_refused_and_others_run():
     replica = full()
     answers = replica.apply(
         plain(SET, (b"DEL", b"key"), (b"append", b"key", b"x"), (b"LPOP", b"list"), (b"ExPiRe", b"set", b"9"))
@@ -65,7 +65,7 @@ def test_what_may_take_space_is_refused_and_the_rest_goes_on():
     assert replica.apply(plain(SET)) == [OK]
 
 
-def test_every_command_of_the_table_is_refused_just_if_redis_denies_it_without_memory():
+def test_exactly_the_denyoom_commands_are_refused():
     replica = full()
     for name, command in TABLE.items():
         if command.scope != "data" or command.subcommands:
@@ -89,8 +89,8 @@ def test_a_transaction_is_refused_as_a_whole():
     assert replica.apply(txn((b"DEL", b"key"), (b"GET", b"key"))) == [1, None]
 
 
-def test_a_session_s_refused_request_stays_refused():
-    """It was answered as certainly not done: a copy of it that comes late must not be done after all."""
+def test_refused_session_request_stays_refused():
+    """The client was told that the request definitely failed, so a late copy of it must not run."""
     replica = full()
     identity = bytes.fromhex(replica.apply(open_session(10_000)).decode())
     request = plain(SET, run=Run(identity, 1, 0))
@@ -100,7 +100,7 @@ def test_a_session_s_refused_request_stays_refused():
     assert replica.apply(plain(SET, run=Run(identity, 2, 0)))[0] == b"+OK\r\n"
 
 
-def test_expiry_goes_on():
+def test_expiry_continues():
     replica = Replica()
     replica.apply(plain((b"SET", b"key", b"x", b"PX", b"10")), raised())
     replica.apply(tick(), at=11)
@@ -114,7 +114,7 @@ def test_raising_again_changes_the_reason_and_not_the_time():
     assert replica.machine.alarms.standing == (Alarm("n2", NOSPACE, "none is free", START_MS + 7),)
 
 
-def test_each_member_has_its_own():
+def test_each_member_has_its_own_alarm():
     replica = full()
     assert replica.apply(raised("n3")) == 1
     assert "(and 1 more)" in str(replica.machine.refusal)
@@ -125,7 +125,7 @@ def test_each_member_has_its_own():
     assert replica.machine.refusal is None
 
 
-def test_they_are_bounded():
+def test_alarms_are_bounded():
     alarms = Alarms()
     for number in range(ALARMS_MAX + 5):
         alarms.raise_(f"n{number}", NOSPACE, "x", 1)
@@ -134,7 +134,7 @@ def test_they_are_bounded():
     assert alarms.of("n0").reason == "y"
 
 
-def test_a_snapshot_carries_them():
+def test_snapshot_keeps_alarms():
     told = []
     other = full().moved()
     assert other.machine.alarms.of("n2").since_ms == START_MS + 7
@@ -145,7 +145,7 @@ def test_a_snapshot_carries_them():
     assert other.machine.alarms.standing == ()
 
 
-def test_a_state_of_before_there_were_alarms_is_read():
+def test_snapshot_from_before_alarms_is_loaded():
     replica = full()
     head, *rest = replica.machine.dump()
     fields = msgspec.msgpack.decode(head[HEADER_BYTES:])
@@ -175,17 +175,17 @@ def test_the_same_entries_give_the_same_alarms(steps):
     [], [b"RAISE"], [b"RAISE", b"n1", b"NOSPACE"], [b"CLEAR", b"n1", b"NOSPACE", b"x"], [b"CLEAR", b"n1", b"CORRUPT"],
     [b"RAISE", b"n" * 33, b"NOSPACE", b"x"], [b"RAISE", b"n1", b"NOSPACE", b"x" * 201], [b"LIST", b"n1", b"NOSPACE"],
 ])  # fmt: skip
-def test_what_is_no_alarm_gets_into_no_log(words):
-    with pytest.raises(InvariantError, match="an alarm"):
+def test_malformed_alarm_is_refused_before_the_log(words):
+    with pytest.raises(InvariantError, match="alarm"):
         check(words)
     machine = StateMachine()
     if words:
         group, _ = alarm(words)
-        with pytest.raises(InvariantError, match="an alarm"):
+        with pytest.raises(InvariantError, match="alarm"):
             machine.examine(group)
     with pytest.raises(InvariantError, match="an alarm of 2 commands"):
         machine.examine(Group(ALARM, 0, 2, encode_commands([clearing("n1", NOSPACE)] * 2)))
 
 
-def test_a_long_reason_is_cut():
+def test_long_reason_is_truncated():
     check(raising("n1", NOSPACE, "ä" * 300))

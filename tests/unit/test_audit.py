@@ -14,7 +14,7 @@ from raftkv.store.slots import SLOTS, key_slot
 
 INTERVAL = 10
 STEP_SLOTS = 7
-"""Digested after each entry, so that ten of them cover 64 slots."""
+"""The slots digested after each entry, so that ten entries cover 64 slots."""
 
 
 class Replica:
@@ -39,7 +39,7 @@ def test_a_digest_is_taken_at_each_interval_and_at_no_other_entry():
     assert [index for index, _ in replica.taken] == [10, 20, 30]
 
 
-def test_entries_that_are_not_ours_do_not_move_the_turn():
+def test_skipped_indexes_do_not_shift_the_rounds():
     replica = Replica()
     for index in (3, 9, 12, 13, 45, 46, 50):
         replica.audit.after(index)
@@ -99,7 +99,7 @@ def test_a_difference_is_reported_and_raises_nothing():
     assert replica.differed == [INTERVAL]
 
 
-def test_a_digest_at_an_entry_of_which_there_is_none_here_says_nothing():
+def test_digest_without_a_local_counterpart_is_ignored():
     replica = Replica()
     replica.upto(25)
     replica.audit.compare(15, 0)
@@ -107,7 +107,7 @@ def test_a_digest_at_an_entry_of_which_there_is_none_here_says_nothing():
     assert replica.audit.compared == 0
 
 
-def test_own_digests_are_kept_in_a_bounded_number():
+def test_local_digests_are_bounded():
     replica = Replica()
     for turn in range(1, KEPT + 4):
         replica.audit.after(turn * INTERVAL)

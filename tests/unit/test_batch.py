@@ -1,4 +1,4 @@
-"""The form of a log entry: what goes in comes out, and damage has one name."""
+"""The log entry format: groups round-trip, and damage always raises InvariantError."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def raw_group(kind, body, commands=0):
 
 @settings(deadline=None)
 @given(entries)
-def test_what_goes_in_comes_out(made):
+def test_groups_round_trip(made):
     entry = encode(*made)
     assert stamp_of(entry) == made[0]
     assert list(groups(entry)) == made[1]
@@ -109,7 +109,7 @@ def test_a_truncated_entry_is_refused_or_ends_between_two_groups(made, data):
 
 @settings(deadline=None)
 @given(entries, st.data())
-def test_damage_raises_nothing_else(made, data):
+def test_damage_raises_only_invariant_error(made, data):
     entry = bytearray(encode(*made))
     for at, mask in data.draw(st.lists(st.tuples(st.integers(0, len(entry) - 1), st.integers(1, 255)), max_size=4)):
         entry[at] ^= mask
@@ -135,7 +135,7 @@ def test_a_declared_count_costs_no_memory():
 
 
 @pytest.mark.parametrize("version", [0, VERSION + 1, 255])
-def test_another_version_is_refused_by_name(version):
+def test_unknown_version_is_refused(version):
     entry = bytearray(header(5))
     entry[1] = version
     with pytest.raises(InvariantError, match=f"version {version}, this node reads 1 to {VERSION}: upgrade it"):
@@ -161,7 +161,7 @@ def test_another_version_is_refused_by_name(version):
         (raw_group(TXN, b"\0\1" + struct.pack("!BQI", 0, 1, 2) + b"k"), "watched key that ends 1 bytes after"),
     ],
 )  # fmt: skip
-def test_damage_is_named(entry, text):
+def test_damage_is_described(entry, text):
     with pytest.raises(InvariantError, match=text):
         stamp_of(entry), list(groups(entry))
 
@@ -192,14 +192,14 @@ def plain_group(data, count):
 
 
 @given(st.lists(words, max_size=5))
-def test_commands_come_out_as_they_went_in(commands):
+def test_commands_round_trip(commands):
     found = commands_in(plain_group(memoryview(encode_commands(commands)), len(commands)))
     assert found == commands
     assert all(type(word) is bytes for command in found for word in command)
 
 
 @given(st.lists(words, min_size=1, max_size=3), st.data())
-def test_damaged_commands_are_refused_or_are_others(commands, data):
+def test_damaged_commands_are_refused_or_reencode_exactly(commands, data):
     damaged = bytearray(encode_commands(commands))
     damaged[data.draw(st.integers(0, len(damaged) - 1))] = data.draw(st.integers(0, 255))
     try:

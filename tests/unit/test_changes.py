@@ -1,4 +1,4 @@
-"""The changes that a machine tells of are all that there are, and observing them changes nothing."""
+"""The change stream is complete, and observing a machine does not affect its state."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def observed() -> tuple[StateMachine, Changes]:
 
 
 def apply(machine: StateMachine, *commands: str, kind: int = PLAIN) -> None:
-    """Each entry is a millisecond later."""
+    """Apply the commands as one entry, a millisecond after the previous entry."""
     group = Group(kind, 0, len(commands), encode_commands([one.encode().split() for one in commands]))
     machine.apply(machine.index + 1, header(machine.index + 1, 2) + encode_group(group))
 
@@ -51,7 +51,7 @@ def test_each_command_of_an_entry_is_a_change_of_its_own():
 
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(st.lists(st.tuples(st.sampled_from([PLAIN, TXN]), st.lists(COMMANDS, min_size=1, max_size=4)), max_size=12))
-def test_a_copy_that_follows_the_changes_equals_a_replica_that_nobody_observes(entries):
+def test_copy_built_from_the_changes_equals_an_unobserved_replica(entries):
     (machine, changes), replica, copy = observed(), StateMachine(answers_all=False), {}
     for kind, commands in entries:
         for one in (machine, replica):
@@ -66,7 +66,7 @@ def test_a_copy_that_follows_the_changes_equals_a_replica_that_nobody_observes(e
         }
 
 
-def test_interests_come_and_go():
+def test_interests_are_added_and_removed():
     interests = Interests()
     ada, bob = (
         [Interest(0, b"a", True), Interest(0, b"ab", True)],

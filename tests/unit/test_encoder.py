@@ -55,7 +55,7 @@ def test_table_of_replies(value, resp2, resp3):
 
 
 @pytest.mark.parametrize("proto", [2, 3])
-def test_many_replies_are_the_single_ones_joined(proto):
+def test_encode_many_equals_the_joined_single_encodings(proto):
     values = [row[0] for row in TABLE]
     assert encode_many(values, proto) == b"".join(encode(value, proto) for value in values)
 
@@ -65,13 +65,13 @@ def test_every_error_is_encoded_by_its_base():
 
 
 @pytest.mark.parametrize("value", [object(), {1, 2}, 1j])
-def test_what_is_no_reply_is_refused(value):
+def test_unsupported_reply_type_is_refused(value):
     with pytest.raises(TypeError, match="is no reply"):
         encode(value, 2)
 
 
 @given(st.lists(st.lists(st.binary(max_size=2000), min_size=1)))
-def test_commands_are_what_a_reply_parser_reads(commands):
+def test_encoded_commands_are_parsed_by_hiredis(commands):
     reader = hiredis.Reader()
     data = encode_commands(commands)
     reader.feed(data)
@@ -94,7 +94,7 @@ replies3 = st.recursive(
 
 
 @given(st.lists(replies3, max_size=5), st.data())
-def test_what_is_encoded_in_resp3_is_decoded_whatever_the_cuts(values, data):
+def test_resp3_round_trips_however_the_bytes_are_split(values, data):
     encoded = encode_many(values, 3)
     cut = data.draw(st.integers(0, len(encoded)))
     parser = ReplyParser()
@@ -110,7 +110,7 @@ def test_decoder_gives_errors_as_instances_also_inside_arrays():
     assert (replies[3].code, str(replies[3])) == ("BUSY", "BUSY")
 
 
-def test_decoder_tells_push_messages_apart():
+def test_decoder_distinguishes_push_messages():
     push, array = ReplyParser().feed(b">2\r\n+invalidate\r\n*0\r\n*1\r\n:1\r\n")
     assert isinstance(push, Push)
     assert push == [b"invalidate", []]
@@ -118,6 +118,6 @@ def test_decoder_tells_push_messages_apart():
 
 
 @pytest.mark.parametrize("data", [b"what\r\n", b"%1\r\n*1\r\n:1\r\n:2\r\n", b"*x\r\n"])
-def test_decoder_refuses_what_is_no_reply(data):
+def test_decoder_refuses_invalid_resp(data):
     with pytest.raises(ProtocolError):
         ReplyParser().feed(data)

@@ -1,4 +1,4 @@
-"""Eventual databases: whatever is done where, and in whatever order it is heard of, all come to the same."""
+"""Eventual databases converge, whichever node runs a command and in whatever order operations are delivered."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def same(nodes):
 # ------------------------------------------------------------------ one node
 @settings(max_examples=300, deadline=None)
 @given(st.lists(commands, max_size=30))
-def test_one_node_answers_as_a_plain_database_does(row):
+def test_single_node_replies_like_a_plain_database(row):
     wall = Wall()
     node, keyspace, runner = Node(wall), Keyspace(), Runner()
     for number, one in enumerate(row, 1):
@@ -86,7 +86,7 @@ def test_one_node_answers_as_a_plain_database_does(row):
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.lists(commands, min_size=1, max_size=12), max_size=6))
-def test_pipelines_are_noted_together(pipelines):
+def test_pipelines_are_captured_together(pipelines):
     wall = Wall()
     node, other, keyspace, runner = Node(wall), Node(wall, 1), Keyspace(), Runner()
     for pipeline in pipelines:
@@ -103,8 +103,8 @@ texts = st.binary(max_size=300) | st.just(b"long" * 20_000)
 
 
 @given(texts, st.lists(st.tuples(texts, st.sampled_from((b"", b"PX"))), min_size=1, max_size=4))
-def test_a_plain_string_is_noted_in_few_steps(key, values):
-    """Where the extension is at hand, it makes the records: these."""
+def test_fast_path_encodes_plain_strings_like_python(key, values):
+    """If the C extension is built, it produces the records, and they must match the Python encoding."""
     wall = Wall()
     node = Node(wall)
     former = []
@@ -121,7 +121,7 @@ def test_a_plain_string_is_noted_in_few_steps(key, values):
     assert node.content() == {key: (("string", value), life and life.at_ms)}
 
 
-# ------------------------------------------------------------------ several
+# ------------------------------------------------------------------ several nodes
 steps = st.lists(
     st.one_of(
         st.tuples(st.integers(0, 2), commands),
@@ -148,7 +148,7 @@ def play(nodes, wall, happens):
 
 
 def settle(nodes):
-    """Everybody hears of everything."""
+    """Merge the full state of every node into every other node."""
     for _ in range(3):
         for node in nodes:
             for other in nodes:
@@ -158,7 +158,7 @@ def settle(nodes):
 
 @settings(max_examples=300, deadline=None)
 @given(steps)
-def test_all_come_to_the_same(happens):
+def test_replicas_converge(happens):
     wall = Wall()
     nodes = [Node(wall, name, skew_ms) for name, skew_ms in enumerate((0, -3000, 2000))]
     for node in nodes:
@@ -170,7 +170,7 @@ def test_all_come_to_the_same(happens):
 
 @settings(max_examples=300, deadline=None)
 @given(steps)
-def test_operations_alone_bring_all_to_the_same(happens):
+def test_replicas_converge_by_operations_alone(happens):
     wall = Wall()
     nodes = [Node(wall, name, skew_ms) for name, skew_ms in enumerate((0, -3000, 2000))]
     play(nodes, wall, [one for one in happens if one[1][0] != "copy"])

@@ -1,4 +1,4 @@
-"""A node that may have been removed takes no writes to eventual databases until a quorum says otherwise."""
+"""A node that may have been removed accepts no writes to eventual databases until a quorum confirms its membership."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkv.server.writes import PARTS_S
 
 
 class Raft:
-    """What the fence sees of a node, and a clock."""
+    """A fake of the Raft node as the fence uses it, with a manual clock."""
 
     def __init__(self, directory):
         self.directory, self.now, self.linked, self.barriers = str(directory), 100.0, set(), []

@@ -64,7 +64,7 @@ def with_text(command, text):
 
 
 def assert_survives(nodes):
-    """Operations, snapshots and the log all lead to the same state."""
+    """Assert that operations, snapshots and the log all lead to the same state."""
     for node in (*nodes, *nodes):
         for other in nodes:
             node.hear(other)

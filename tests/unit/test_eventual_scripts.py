@@ -1,4 +1,4 @@
-"""Scripts in eventual databases: run where they were sent, and heard of like single commands."""
+"""Scripts in eventual databases run on the node that receives them, and their effects replicate like commands."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ redis.call('SADD', KEYS[2], ARGV[1])
 return redis.call('GET', KEYS[1])"""
 
 
-def test_what_scripts_add_is_summed() -> None:
+def test_increments_from_scripts_are_summed() -> None:
     wall = Wall()
     one, two = Node(wall, 1), Node(wall, 2)
     assert one.run("EVAL", SCRIPT, 2, "n", "seen", 2) == b"2"
@@ -23,7 +23,7 @@ def test_what_scripts_add_is_summed() -> None:
     assert one.content()[b"seen"][0] == ("set", [b"2", b"3"])
 
 
-def test_a_script_is_refused_what_its_database_refuses() -> None:
+def test_script_cannot_run_commands_that_its_database_refuses() -> None:
     node = Node(Wall(), 1, strict=True)
     for script, said in {
         "return redis.call('SET', 'lock', 1, 'NX')": "cannot know what other nodes do",

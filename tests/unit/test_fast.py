@@ -1,4 +1,4 @@
-"""The functions of raftkv/fast that cut bytes into commands, in both forms. For commands see test_fast_commands.py."""
+"""Parsing and byte helpers of raftkv/fast, in C and in Python. For command execution see test_fast_commands.py."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ anything = st.one_of(
 @example(b"*2\r\n$1\r\nk\r\n", 0, 5, 5, 5)
 @example(b"*1\r\n$18446744073709551617\r\nk\r\n", 0, 5, 2**63 - 1, 2**63 - 1)
 @example(b"*18446744073709551617\r\n$1\r\nk\r\n", 0, 5, 2**63 - 1, 2**63 - 1)
-def test_both_forms_cut_the_same_commands_out_of_any_bytes(data, at, most, words_max, word_bytes_max):
+def test_c_and_python_parse_any_bytes_alike(data, at, most, words_max, word_bytes_max):
     at = min(at, len(data))
     asked = (at, most, words_max, word_bytes_max)
     found = compiled.parse(data, *asked)
@@ -56,7 +56,7 @@ def test_both_forms_cut_the_same_commands_out_of_any_bytes(data, at, most, words
         b"".join
     )
 )
-def test_what_is_found_in_a_pipeline_is_what_it_holds(data):
+def test_scan_matches_the_parsed_pipeline(data):
     found = compiled.scan(data, ROOM)
     if found is None:
         return
@@ -86,13 +86,13 @@ def test_what_is_found_in_a_pipeline_is_what_it_holds(data):
         lambda: compiled.parse(b"", 0),
     ],
 )
-def test_a_wrong_call_is_an_exception(call):
+def test_wrong_arguments_raise(call):
     with pytest.raises((TypeError, OverflowError)):
         call()
 
 
 @pytest.mark.parametrize(("wanted", "form"), [("", "c"), ("python", "python")])
-def test_the_environment_may_choose_the_python_form(wanted, form):
+def test_environment_selects_the_implementation(wanted, form):
     found = subprocess.run(
         [sys.executable, "-c", "from raftkv import fast; print(fast.FORM)"],
         env={"RAFTKV_FAST_PATH": wanted, "PATH": ""}, capture_output=True, text=True, check=True, cwd=ROOT,
@@ -104,7 +104,7 @@ parts = st.lists(st.tuples(st.integers(-1, 12), st.binary(max_size=4)), max_size
 
 
 @given(st.binary(max_size=8), st.integers(0, 12), parts)
-def test_both_forms_patch_alike(value, size, wanted):
+def test_c_and_python_patch_alike(value, size, wanted):
     outcomes = []
     for patch in (compiled.patch, plain.patch):
         strings = {b"k": value, b"other": value}
@@ -117,10 +117,10 @@ def test_both_forms_patch_alike(value, size, wanted):
 
 
 @given(st.binary(max_size=40), st.integers(0, 2**64 - 1))
-def test_both_forms_hash_alike(data, seed):
+def test_c_and_python_hash_alike(data, seed):
     assert compiled.murmur(data, seed) == plain.murmur(data, seed)
 
 
 @given(st.binary(max_size=12), st.integers(0, 14), st.integers(0, 20_000))
-def test_both_forms_locate_alike(runs, start, register):
+def test_c_and_python_locate_alike(runs, start, register):
     assert compiled.locate(runs, start, register) == plain.locate(runs, start, register)

@@ -1,4 +1,4 @@
-"""Commands by the compiled hot path do what the functions in raftkv/commands/ do, and nothing is lost or kept on the way."""
+"""Commands on the C fast path behave like the handlers in raftkv/commands/, and leak no memory."""
 
 from __future__ import annotations
 
@@ -37,24 +37,24 @@ def commands_of(text):
     return [one.encode().split() for one in text.split("|")]
 
 
-def test_every_command_that_it_knows_is_tried_here():
+def test_every_fast_path_command_is_covered():
     def known(name):
         return any(fast.scan(encode_commands([[name, *[b"1"] * count]]), ROOM) for count in range(1, 5))
 
     assert {name for name in TABLE if name.isupper() and known(name)} == {argv[0] for argv in commands_of(CALLS)}
 
 
-def test_each_command_is_done_in_one_go():
-    """What the extension leaves to the functions is right, too, but slow."""
+def test_each_command_runs_without_falling_back():
+    """A fallback to the general path would be correct too, but slow."""
     for argv in commands_of(CALLS):
         machine = StateMachine()
         machine.runner.run(Context(machine.keyspace, 0, 1), commands_of(STATE))
         assert machine.keyspace[0].run(encode_commands([argv]), 0, 1, 2, writes=True)[1] == 1, argv
 
 
-# ------------------------------------------------------------------ the same as the functions
+# ------------------------------------------------------------------ equivalence with the general path
 @pytest.mark.parametrize("seed", range(12))
-def test_random_commands_do_what_their_functions_do(seed):
+def test_random_commands_match_the_general_path(seed):
     Twins().play(Random(seed), 25)
 
 
@@ -67,13 +67,13 @@ def test_damaged_pipelines_stop_where_they_are_damaged(seed):
 
 @pytest.mark.parametrize("proto", [0, 2, 3])
 @pytest.mark.parametrize("now_ms", [0, 2**62, 2**63 - 1, 2**64 - 1])
-def test_no_stamp_that_an_entry_can_have_makes_a_difference(now_ms, proto):
+def test_any_entry_timestamp_matches_the_general_path(now_ms, proto):
     twins = Twins()
     for commands in (STATE, CALLS):
         twins.run(commands_of(commands), proto, now_ms - NOW_MS)
 
 
-def test_a_time_to_live_does_not_keep_the_key_twice():
+def test_ttl_does_not_duplicate_the_key_object():
     machine = StateMachine()
     raw = encode_commands([[b"SET", b"key", b"v", b"EX", b"9"]])
     machine.runner.answer(Context(machine.keyspace, 0, 1), raw, 1, 2, ROOM)
@@ -81,7 +81,7 @@ def test_a_time_to_live_does_not_keep_the_key_twice():
     assert next(iter(database.expiries)) is next(database.keys())
 
 
-def test_long_containers_are_answered_like_short_ones():
+def test_long_containers_match_the_general_path():
     twins = Twins()
     members = [b"%d" % one for one in range(5000)]
     pairs = [part for one in members for part in (one, one)]
@@ -91,8 +91,8 @@ def test_long_containers_are_answered_like_short_ones():
         twins.run([*commands, *commands_of(asked)], proto, 0)
 
 
-# ------------------------------------------------------------------ how it ends
-def test_a_row_that_is_no_single_command_ends_the_answers():
+# ------------------------------------------------------------------ stopping conditions
+def test_row_that_is_not_a_single_command_stops_the_batch():
     machine = StateMachine()
     context = Context(machine.keyspace, 0, 1)
     one, two = encode_commands([[b"INCR", b"k"]]), encode_commands([[b"INCR", b"k"]] * 2)
@@ -101,7 +101,7 @@ def test_a_row_that_is_no_single_command_ends_the_answers():
     assert machine.keyspace[0].get(b"k") == b"1"
 
 
-def test_a_watched_database_hears_of_every_write():
+def test_watched_database_reports_every_write():
     machine = StateMachine()
     heard = []
     machine.keyspace[0].watched = heard.append
@@ -127,7 +127,7 @@ def test_replies_of_any_size_come_whole_or_are_only_counted(size, room):
 
 
 # ------------------------------------------------------------------ memory
-def test_nothing_is_kept_of_what_was_done():
+def test_commands_leak_no_memory():
     machine = StateMachine()
     context = Context(machine.keyspace, 0, 1)
     words = [one for call in commands_of(CALLS) for one in (EMPTY, *commands_of(STATE), call)]
@@ -157,8 +157,8 @@ def test_nothing_is_kept_of_what_was_done():
     sys.version_info >= (3, 12),
     reason="CPython 3.12.1 and 3.13.0 free the code of a function that they have no memory to make, and crash later",
 )
-def test_without_memory_it_raises_or_has_done_nothing():
-    """Each allocation fails once. What was half done may only end in an exception, which stops the node."""
+def test_allocation_failure_raises_or_changes_nothing():
+    """Fail each allocation once. A half-applied command must end in an exception, which stops the node."""
     hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
     machine = StateMachine()
     machine.keyspace.now_ms = NOW_MS
@@ -175,7 +175,7 @@ def test_without_memory_it_raises_or_has_done_nothing():
         machine.runner.run(context, [EMPTY, *commands_of(STATE)])
 
     raised = 0
-    for argv in commands_of(CALLS):  # each is done by the extension: see above
+    for argv in commands_of(CALLS):  # each runs on the fast path, as tested above
         raw = encode_commands([argv])
         state_again()
         before = repr(content())

@@ -1,5 +1,6 @@
-"""The extension under AddressSanitizer and UndefinedBehaviorSanitizer, which end the process at the first byte that is
-read or written where it should not be. ``make soak`` only; RAFTKV_FUZZ_SECONDS (60) of processor time.
+"""Fuzzes the C extension under AddressSanitizer and UndefinedBehaviorSanitizer, which abort on an invalid access.
+
+Runs only in ``make soak``, for RAFTKV_FUZZ_SECONDS (default 60) of CPU time.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ FLAGS = [
 
 
 def library(name):
-    """The path of a library of the compiler's own."""
+    """Return the path of a library that ships with gcc, or skip the test."""
     found = subprocess.run(
         ["gcc", f"-print-file-name={name}"], capture_output=True, text=True, check=True
     ).stdout.strip()
@@ -38,11 +39,11 @@ def library(name):
 
 
 @pytest.mark.soak
-def test_no_bytes_and_no_commands_make_it_touch_foreign_memory(tmp_path):
+def test_fuzzing_finds_no_invalid_memory_access(tmp_path):
     if shutil.which("gcc") is None:
         pytest.skip("no gcc is here")
     preloaded = library("libasan.so")
-    # A copy of the package beside which the sanitized form is found first; all else is imported from here.
+    # Build the sanitized extension in a copy of the package that comes first on the import path.
     copied = tmp_path / "raftkv" / "fast"
     shutil.copytree(ROOT / "raftkv", tmp_path / "raftkv", ignore=shutil.ignore_patterns("*.so", "__pycache__"))
     built = copied / f"_fast{sysconfig.get_config_var('EXT_SUFFIX')}"

@@ -1,4 +1,4 @@
-"""What is taken from many sockets at once, and what they are answered, in both forms of raftkv/fast."""
+"""Batched socket reads and writes of raftkv/fast, in C and in Python."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ sent = st.lists(commands, max_size=3).map(encode_commands) | st.binary(max_size=
 
 
 class Room:
-    """Clients, each with a seat here and a socket there."""
+    """Socket pairs for several clients: the server-side state of each, and its remote end."""
 
     def __init__(self, form, count):
         self.seats, self.far, self._near = {}, {}, []
@@ -59,7 +59,7 @@ class Room:
     arrived=st.lists(st.tuples(sent, st.sampled_from(LANES), st.booleans()), min_size=1, max_size=12),
     direct=st.booleans(),
 )
-def test_everything_arrives_once_and_only_single_commands_go_their_way(form, arrived, direct):
+def test_all_input_arrives_once_and_only_single_commands_are_batched(form, arrived, direct):
     with Room(form, len(arrived)) as room:
         for (number, seat), (data, lane, under_way) in zip(room.seats.items(), arrived, strict=True):
             seat.lane, seat.under_way = lane, under_way
@@ -81,7 +81,7 @@ def test_everything_arrives_once_and_only_single_commands_go_their_way(form, arr
         assert found == {number: data for number, (data, _, _) in zip(room.seats, arrived, strict=True)}
 
 
-def test_single_commands_of_the_same_lane_come_together():
+def test_single_commands_of_one_lane_form_a_batch():
     if fast.FORM == "python":
         pytest.skip("the Python form takes no commands")
     with Room(fast, 5) as room:
@@ -95,7 +95,7 @@ def test_single_commands_of_the_same_lane_come_together():
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_the_end_of_a_connection_and_silence_are_told_apart(form):
+def test_closed_connection_is_distinguished_from_no_data(form):
     with Room(form, 2) as room:
         silent, ended = room.seats
         room.far[ended].close()
@@ -103,7 +103,7 @@ def test_the_end_of_a_connection_and_silence_are_told_apart(form):
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_much_from_one_client_keeps_no_other_waiting(form):
+def test_large_input_from_one_client_does_not_starve_others(form):
     with Room(form, 3) as room:
         for number, far in room.far.items():
             far.setblocking(False)
@@ -119,7 +119,7 @@ def test_much_from_one_client_keeps_no_other_waiting(form):
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_answers_arrive_and_who_needs_more_is_named(form):
+def test_replies_are_sent_and_clients_needing_attention_are_returned(form):
     with Room(form, 5) as room:
         whole, slow, waiting, unclear, gone = room.seats.values()
         for seat in room.seats.values():
@@ -142,7 +142,7 @@ def test_answers_arrive_and_who_needs_more_is_named(form):
                 room.far[one].recv(1)
 
 
-def test_an_answer_to_a_client_that_has_gone_ends_nothing():
+def test_reply_to_a_disconnected_client_does_not_raise():
     with Room(fast, 1) as room:
         (number,) = room.seats
         room.far[number].close()

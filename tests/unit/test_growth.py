@@ -1,4 +1,4 @@
-"""``maxmemory`` holds within a log entry, and every replica comes to the same decisions."""
+"""``maxmemory`` is enforced within a log entry, and every replica makes the same decisions."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def refused(replies):
 
 
 def compressed_zeros(runs):
-    """A DUMP payload of 1 + 264 * runs zero bytes in LZF."""
+    """Return a DUMP payload of 1 + 264 * runs zero bytes in LZF."""
     packed = b"\0\0" + b"\xe0\xff\0" * runs
     lengths = b"".join(b"\x80" + size.to_bytes(4, "big") for size in (len(packed), 1 + 264 * runs))
     return payloads.backdated(b"\0\xc3" + lengths + packed + bytes(10))
@@ -89,7 +89,7 @@ CASES = {
 
 
 def steps(case):
-    """Twelve steps of about half a MiB each."""
+    """Return the commands for twelve steps that add about half a MiB each."""
     step = CASES[case][1]
     if callable(step):
         return [step(n) for n in range(12)]
@@ -132,7 +132,7 @@ def test_the_fast_path_runs_no_command_that_is_counted():
         assert not any(fast.scan(encode_commands([[name, *[b"1"] * count]]), 100) for count in range(1, 24)), name
 
 
-# ------------------------------------------------------------------ what is not refused
+# ------------------------------------------------------------------ writes that are not refused
 @pytest.mark.parametrize(
     "lines",
     [
@@ -160,7 +160,7 @@ def test_a_transaction_or_a_script_that_has_begun_runs_to_its_end():
         assert (node.read("DBSIZE"), second.code, third.code) == (12, "EXECABORT", "OOM")
 
 
-def test_writes_go_on_when_room_was_made():
+def test_writes_resume_after_memory_is_freed():
     node = Node(quick=False, maxmemory=LIMIT)
     node.lead(commands(*steps("SETBIT")))
     assert node.machine.memory.full
@@ -169,7 +169,7 @@ def test_writes_go_on_when_room_was_made():
 
 
 # ------------------------------------------------------------------ entries
-def test_entries_in_flight_share_the_room():
+def test_entries_in_flight_share_the_headroom():
     node = Node(maxmemory=LIMIT)
     prefaces = [node.budget.orders(node.now, 0)[0] for _ in range(12)]
     for preface, line in zip(prefaces, steps("SETBIT"), strict=True):
@@ -177,7 +177,7 @@ def test_entries_in_flight_share_the_room():
     assert node.read("DBSIZE") == 5
 
 
-def test_ordinary_writes_seldom_need_an_order_and_no_limit_needs_none():
+def test_ordinary_writes_seldom_need_a_new_ceiling_and_no_limit_needs_none():
     node, headrooms = Node(maxmemory="100mb"), set()
     for step in range(50):
         node.lead(sets(f"{step}:", 20))
@@ -195,7 +195,7 @@ def test_a_leader_without_a_limit_removes_the_ceiling():
     assert (node.read("DBSIZE"), node.machine.memory.packed()) == (12, b"")
 
 
-def test_a_ceiling_is_void_when_the_settings_have_changed_meanwhile():
+def test_ceiling_is_ignored_if_the_settings_changed_meanwhile():
     node = Node(maxmemory=LIMIT, maxmemory_policy="allkeys-lru")
     orders, _ = node.budget.orders(node.now, 0)
     node.apply(*orders, setting({"maxmemory_policy": "noeviction"}), *orders, commands(*steps("SETBIT")))
@@ -240,8 +240,8 @@ def test_one_large_write_among_ordinary_ones_leaves_the_choice_to_the_leader():
 
 # ------------------------------------------------------------------ replicas
 @pytest.mark.parametrize("evictable", [NONE, ANY, EXPIRING])
-def test_replicas_with_different_pasts_decide_alike(evictable):
-    """Random commands under ceilings so low that most entries reach them."""
+def test_replicas_with_different_histories_decide_alike(evictable):
+    """Run random commands under ceilings so low that most entries reach them."""
     rng, stopped = Random(evictable), 0
     nodes = [Node(quick=False, maxmemory="1gb"), Node(), Node()]
     nodes[1].machine.observe(Changes(nodes[1].machine, Interests()), wanted=True)
@@ -262,7 +262,7 @@ def test_replicas_with_different_pasts_decide_alike(evictable):
     assert (stopped if evictable == NONE else nodes[0].machine.memory.evicted_keys) > 40
 
 
-def test_a_ceiling_that_is_no_number_is_an_error():
+def test_out_of_range_ceiling_is_an_error():
     assert isinstance(Node().apply(capping(0, 1 << 70))[0], CommandError)
 
 

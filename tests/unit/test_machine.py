@@ -1,4 +1,4 @@
-"""The replicated state machine: the same entries, the same answers and the same state, on every replica."""
+"""The replicated state machine: the same entries give the same replies and the same state on every replica."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def entry_of(stamp_ms, parts):
 
 
 class Sender:
-    """Waits for the replies of one group, in RESP 3 if it holds independent commands."""
+    """A fake request that awaits the replies of one group, in RESP3."""
 
     encoded = True
     proto = 3
@@ -58,14 +58,14 @@ class Sender:
 
 
 class Replica:
-    """A machine with an index of its own; stamps are milliseconds after START_MS."""
+    """A state machine with its own log index. Times are in milliseconds after START_MS."""
 
     def __init__(self, **options):
         self.machine = StateMachine(**options)
         self.index = 0
 
     def apply(self, *parts, **options):
-        """Apply one entry of groups; their results, the only one unwrapped."""
+        """Apply one entry of groups and return their results, unwrapped if there is only one."""
         results = self.apply_all(*parts, **options)
         return results if len(parts) > 1 else results[0]
 
@@ -80,7 +80,7 @@ class Replica:
         return self.machine.read(database, [list(words)], START_MS + now, Random(1))[0]
 
     def moved(self):
-        """The same state in another process: through a snapshot."""
+        """Return a copy of this replica, made through a snapshot."""
         other = Replica(digest_interval=self.machine.audit.interval)
         other.index = self.index
         other.machine.load(list(self.machine.dump()))
@@ -98,7 +98,7 @@ class Replica:
 
 
 def shown(result):
-    """Replies in a form that can be compared: as a client of RESP 3 gets them."""
+    """Encode a result as a RESP3 client would receive it, for comparison."""
     if type(result) is Apart:
         return b"".join(one if type(one) is bytes else one.replies for one in result)
     return encode_many(result, 3) if isinstance(result, list) else encode(result, 3)
@@ -160,7 +160,7 @@ def test_replicas_agree_from_prepared_commands_from_bytes_and_across_a_snapshot(
 
 
 @pytest.mark.parametrize("size", [100, 100_000, 3_000_000])
-def test_values_of_any_size_are_the_same_by_every_way(size):
+def test_values_of_any_size_are_the_same_on_every_path(size):
     value = Random(size).randbytes(size)
     parts = [plain([b"SET", b"k", value], [b"APPEND", b"k", b"x"]), txn([b"SET", b"t", value], [b"STRLEN", b"t"])]
     leader, follower, quiet = Replica(), Replica(), Replica(answers_all=False)
@@ -172,7 +172,7 @@ def test_values_of_any_size_are_the_same_by_every_way(size):
     assert leader.state() == follower.state() == quiet.state()
 
 
-def test_an_entry_in_the_place_of_a_prepared_one_is_parsed_itself():
+def test_entry_that_replaces_a_prepared_one_is_parsed_itself():
     replica = Replica()
     kept = entry_of(START_MS, [plain([b"SET", b"k", b"mine"])])
     other = entry_of(START_MS, [plain([b"SET", b"k", b"theirs"])])
@@ -184,7 +184,7 @@ def test_an_entry_in_the_place_of_a_prepared_one_is_parsed_itself():
 # ------------------------------------------------------------------ time
 @settings(deadline=None)
 @given(st.lists(st.integers(-1000, 1000), min_size=1))
-def test_time_never_goes_back_whatever_the_stamps(stamps):
+def test_time_never_goes_back_whatever_the_timestamps(stamps):
     replica = Replica()
     seen = []
     for at in stamps:
@@ -201,7 +201,7 @@ def test_a_clock_that_goes_back_revives_no_key():
     assert replica.ask(b"EXISTS", b"k", now=-1000) == 0
 
 
-def test_a_read_sees_a_key_expire_before_any_entry_says_so_and_writes_do_not():
+def test_read_sees_expiry_before_the_log_does_but_writes_do_not():
     replica = Replica()
     replica.apply(plain([b"SET", b"k", b"v", b"PX", b"100"]))
     assert replica.ask(b"GET", b"k", now=99) == b"v"
@@ -209,7 +209,7 @@ def test_a_read_sees_a_key_expire_before_any_entry_says_so_and_writes_do_not():
     assert replica.apply(plain([b"GET", b"k"]), at=99) == [b"v"]
 
 
-def test_keys_expire_at_the_same_entry_everywhere_a_bounded_number_each():
+def test_keys_expire_at_the_same_entry_everywhere_in_bounded_batches():
     first = Replica()
     count = KEYS_BEFORE_V4 + 30
     first.apply(plain(*([b"SET", b"%04d" % one, b"v", b"PX", b"%d" % (1 + one % 7)] for one in range(count))))
@@ -231,7 +231,7 @@ def test_the_next_expiry_is_the_earliest_of_all_databases():
 
 
 # ------------------------------------------------------------------ commands
-def test_errors_in_a_batch_are_answers_and_the_rest_of_it_runs():
+def test_errors_in_a_batch_are_replies_and_the_rest_runs():
     replies = Replica().apply(
         plain(
             [b"SET", b"k", b"v"],
@@ -253,7 +253,7 @@ def test_errors_in_a_batch_are_answers_and_the_rest_of_it_runs():
     assert all(isinstance(one, CommandError) and one.deterministic for one in replies[1:-1])
 
 
-def test_nothing_is_built_of_replies_that_do_not_fit():
+def test_oversized_replies_are_not_built():
     machine = StateMachine()
     context = machine.reading(0, Random(1))
     context.db.set(b"k", b"v" * 1000)
@@ -262,7 +262,7 @@ def test_nothing_is_built_of_replies_that_do_not_fit():
     assert not answered.replies
 
 
-def test_server_commands_inside_a_batch_are_answers():
+def test_server_commands_inside_a_batch_get_errors():
     import raftkv.server.commands  # noqa: F401 -- adds the server commands to the table
 
     replies = Replica().apply(plain([b"CLIENT", b"ID"], [b"ping"], [b"SET", b"k", b"v"]))
@@ -274,7 +274,7 @@ def test_server_commands_inside_a_batch_are_answers():
 
 
 @pytest.mark.parametrize("count", [1, 8])
-def test_anything_but_a_command_error_leaves_through_apply(monkeypatch, count):
+def test_unexpected_exception_fails_the_apply(monkeypatch, count):
     replica = Replica()
     command = TABLE[b"APPEND"]
 
@@ -289,7 +289,7 @@ def test_anything_but_a_command_error_leaves_through_apply(monkeypatch, count):
 
 @pytest.mark.parametrize("name", [b"SET", b"GET", b"INCR", b"set"])
 @pytest.mark.parametrize("count", [7, 24])
-def test_a_run_of_one_command_answers_as_each_alone(name, count):
+def test_repeated_command_replies_as_it_does_alone(name, count):
     words = {b"SET": [b"v"], b"set": [b"w"]}.get(name, [])
     them = [[name, b"k%d" % (one % 5), *words] for one in range(count)]
     them[1] = [name]  # a wrong arity among them
@@ -302,7 +302,7 @@ def test_a_run_of_one_command_answers_as_each_alone(name, count):
 
 
 # ------------------------------------------------------------------ transactions
-def test_a_transaction_runs_when_what_it_watched_is_unchanged():
+def test_transaction_runs_if_watched_keys_are_unchanged():
     replica = Replica()
     index = replica.apply(watch(b"k"))
     replica.apply(plain([b"SET", b"other", b"v"]), plain([b"SET", b"k", b"elsewhere"], database=1))
@@ -322,7 +322,7 @@ CHANGES = {
 
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 @pytest.mark.parametrize("moved", [False, True])
-def test_a_transaction_fails_when_what_it_watched_was(change, moved):
+def test_transaction_fails_if_a_watched_key_changed(change, moved):
     replica = Replica()
     replica.apply(plain([b"SET", b"k", b"v"]))
     index = replica.apply(watch(b"j", b"k"))
@@ -379,7 +379,7 @@ def test_an_error_inside_a_transaction_is_one_of_its_replies():
 
 
 # ------------------------------------------------------------------ snapshots
-def test_a_state_of_another_version_or_damaged_is_refused():
+def test_damaged_or_newer_snapshot_is_refused():
     replica = Replica()
     replica.apply(plain([b"SET", b"k", b"v"]))
     whole = b"".join(replica.machine.dump())
@@ -397,7 +397,7 @@ def test_a_state_of_another_version_or_damaged_is_refused():
 
 @settings(deadline=None)
 @given(st.lists(st.integers(1, 9), min_size=1))
-def test_a_state_is_loaded_wherever_its_stream_is_cut(sizes):
+def test_snapshot_loads_however_its_stream_is_split(sizes):
     replica = Replica()
     replica.apply(plain([b"SET", b"k", b"v", b"PX", b"99"]), open_session(10), watch(b"k"), at=5)
     whole = b"".join(replica.machine.dump())
@@ -410,8 +410,8 @@ def test_a_state_is_loaded_wherever_its_stream_is_cut(sizes):
     assert other.state() == replica.state()
 
 
-# ------------------------------------------------------------------ the audit's place in the log
-def test_a_digest_of_another_state_in_the_log_is_reported_and_apply_goes_on():
+# ------------------------------------------------------------------ digests in the log
+def test_digest_mismatch_is_reported_and_apply_continues():
     replica = Replica(digest_interval=2)
     taken = []
     replica.machine.audit.on_digest = lambda index, digest: taken.append((index, digest))

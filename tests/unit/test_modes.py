@@ -1,4 +1,4 @@
-"""Which databases are eventual: an entry of the log, and what commands that reach across get to hear."""
+"""Making a database eventual through the log, and the errors of commands that reach across database modes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_only_an_empty_database_becomes_eventual():
 
 
 @pytest.mark.parametrize("line", ["SWAPDB 0 1", "SWAPDB 1 0", "MOVE k 1", "COPY k k DB 1", "COPY k k DB 1 REPLACE"])
-def test_nothing_gets_lost_in_the_place_of_an_eventual_one(line):
+def test_commands_into_an_eventual_database_fail_and_lose_nothing(line):
     machine = machine_with(1)
     run(machine, "SET", "k", "v")
     assert isinstance(run(machine, *line.split()), CommandError)
@@ -40,7 +40,7 @@ def test_nothing_gets_lost_in_the_place_of_an_eventual_one(line):
     assert run(machine, "DBSIZE") == 1
 
 
-def test_it_is_in_snapshots():
+def test_snapshot_keeps_the_modes():
     machine = machine_with(1, 3)
     other = StateMachine()
     other.load(machine.dump())
@@ -49,7 +49,7 @@ def test_it_is_in_snapshots():
 
 
 @pytest.mark.parametrize("commands", [[], [b"EVENTUAL", b"16"], [b"EVENTUAL", b"x"], [b"OTHER", b"1"]])
-def test_another_nodes_entry_is_looked_at_before_it_gets_into_the_log(commands):
+def test_malformed_modes_group_is_refused_before_the_log(commands):
     data = encode_command(commands) if commands else b""
     with pytest.raises(InvariantError):
         StateMachine().examine(Group(MODES, 0, bool(commands), data))

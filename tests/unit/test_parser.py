@@ -77,7 +77,7 @@ def test_commands_come_out_in_order(kind, feed, data, commands):
         (b"host: localhost:7379\r\n\r\nFLUSHALL\r\n", "this port speaks the Redis protocol, not HTTP"),
     ],
 )
-def test_a_broken_stream_answers_what_came_before_and_then_nothing(kind, feed, data, text):
+def test_broken_stream_yields_earlier_commands_and_then_nothing(kind, feed, data, text):
     parser = kind()
     assert feed(parser, SET + data + SET) == [[b"SET", b"k", b"hello"]]
     assert str(parser.error) == f"ERR Protocol error: {text}"
@@ -110,7 +110,7 @@ def test_lines_are_bounded_whether_they_end_or_not(kind, prefix, text, ending):
 
 
 @pytest.mark.parametrize("kind", PARSERS)
-def test_a_line_of_exactly_the_limit_is_taken(kind):
+def test_line_of_exactly_the_limit_is_accepted(kind):
     words = b"ECHO " + b"x" * (65536 - 6)
     assert fed_by_byte(kind(), words + b"\r\n") == [[b"ECHO", b"x" * (65536 - 6)]]
     assert fed_by_byte(kind(), words + b"y\n") == [[b"ECHO", b"x" * (65536 - 6) + b"y"]]
@@ -156,7 +156,7 @@ def test_types_that_hiredis_would_pass_as_bytes_are_refused_even_where_lengths_a
         assert not parser.aligned
 
 
-def test_no_memory_is_taken_on_the_word_of_the_peer():
+def test_declared_sizes_allocate_no_memory():
     import tracemalloc
 
     tracemalloc.start()
@@ -221,7 +221,7 @@ def test_before_auth_the_limits_are_tight(kind):
 
 @pytest.mark.parametrize("kind", PARSERS)
 @pytest.mark.parametrize("long", [[b"MSET"] + [b"a"] * 20, [b"SET", b"k", b"v" * 20_000]])
-def test_what_is_pipelined_behind_auth_waits_for_it(kind, long):
+def test_commands_pipelined_after_auth_wait_for_it(kind, long):
     parser = kind(Limits(unauthenticated=True))
     auth = [b"AUTH", b"secret"]
     data = encode_commands([auth, long, [b"PING"]])
@@ -250,7 +250,7 @@ def test_the_limits_before_auth_come_back(kind):
     assert parser.feed(b"") == [long]
 
 
-def test_what_waits_for_auth_is_bounded_and_dropped_when_the_stream_breaks():
+def test_input_buffered_until_auth_is_bounded():
     parser = RequestParser(Limits(unauthenticated=True, query_buffer=100))
     parser.feed(b"*11\r\n")
     parser.feed(b"x" * 200)

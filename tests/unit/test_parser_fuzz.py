@@ -1,4 +1,4 @@
-"""The fast parser and the reference are one: on any bytes, cut anywhere, they answer the same."""
+"""The fast parser and the reference parser give the same results on any bytes, however they are split."""
 
 from __future__ import annotations
 
@@ -58,20 +58,20 @@ def compare(data, cuts, limit):
 
 @settings(max_examples=600)
 @given(streams, st.lists(st.integers(0, 2**16), max_size=8), limits)
-def test_fast_and_reference_parser_are_one(data, cuts, limit):
+def test_fast_and_reference_parser_agree(data, cuts, limit):
     compare(data, cuts, limit)
 
 
 @pytest.mark.soak
 @settings(max_examples=100_000, deadline=None)
 @given(streams, st.lists(st.integers(0, 2**16), max_size=8), limits)
-def test_fast_and_reference_parser_are_one_for_minutes(data, cuts, limit):
+def test_fast_and_reference_parser_agree_in_a_soak(data, cuts, limit):
     compare(data, cuts, limit)
 
 
 @settings(max_examples=300)
 @given(streams, st.lists(st.integers(0, 2**16), max_size=8))
-def test_cuts_do_not_matter(data, cuts):
+def test_splits_do_not_matter(data, cuts):
     whole, cut = RequestParser(), RequestParser()
     expected = whole.feed(data)
     found = [command for piece in pieces_of(data, cuts) for command in cut.feed(piece)]

@@ -1,4 +1,4 @@
-"""The quarantine says "not executed", so it must let the retry of a request that was executed get its reply."""
+"""A quarantine error means "not executed", so the retry of an executed request must get its original reply instead."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_a_session_that_retries_a_blocking_pop_gets_the_element_it_took():
     assert is_refused(machine, asking(b"n2/y", 1, 2, 0, 0, BLPOP, Run(session, 2, 1)))
 
 
-def test_a_node_that_asks_again_for_a_blocked_client_gets_its_element():
+def test_node_that_retries_for_a_blocked_client_gets_its_element():
     machine = StateMachine()
     apply(machine, asking(b"n1/x", 1, 1, 0, 0, BLPOP))
     abort(machine, asking(b"n3/z", 1, 1, 0, 0, BLPOP))

@@ -1,4 +1,4 @@
-"""Receipts: a named transaction runs once within its window, whatever else happens, and their memory has an end."""
+"""The idempotency cache: a transaction with a key runs once within its window, and the cache's memory is bounded."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def named(name, row="INCR n", *, user=b"ada", fingerprint=b"", room=3 * OVERHEAD
 
 
 def apply(machine, group, at=0):
-    """The reply as a client reads it; of an error, its code."""
+    """Apply a group and return the reply as a client decodes it, or the code of an error."""
     (result,) = machine.apply(machine.index + 1, header(at, VERSION) + encode_group(group))
     return result.code if isinstance(result, CommandError) else ReplyParser().feed(encode(result, 2))[0]
 
 
-def test_a_name_belongs_to_one_request_of_one_user():
+def test_key_belongs_to_one_request_of_one_user():
     machine = StateMachine()
     assert apply(machine, named(b"k", "")) is None
     assert apply(machine, named(b"k")) == [2, 0, [1]]
@@ -71,7 +71,7 @@ def test_after_a_day_nothing_is_left():
     assert (machine.receipts.sum, machine.receipts.size, machine.receipts.packed()) == (0, 0, b"")
 
 
-def test_what_an_alarm_refused_may_be_tried_again():
+def test_request_refused_by_an_alarm_may_be_retried():
     machine = StateMachine()
     apply(machine, Group(ALARM, 0, 1, encode_command([b"RAISE", b"n1", b"NOSPACE", b"full"])))
     assert apply(machine, named(b"k")) == "EXECABORT"
@@ -79,7 +79,7 @@ def test_what_an_alarm_refused_may_be_tried_again():
     assert apply(machine, named(b"k"))[1:] == [0, [1]]
 
 
-def test_replies_that_are_too_large_still_leave_a_receipt(monkeypatch):
+def test_oversized_replies_still_leave_a_record(monkeypatch):
     monkeypatch.setattr(receipts, "REPLY_BYTES_MAX", 3)
     machine = StateMachine()
     for repeated in (0, 1):
@@ -87,7 +87,7 @@ def test_replies_that_are_too_large_still_leave_a_receipt(monkeypatch):
         assert (said, error.code) == (repeated, "UNKNOWN")
 
 
-def test_the_room_that_is_counted_is_the_memory_that_is_taken():
+def test_accounted_size_matches_real_memory():
     machine = StateMachine(digest_interval=0)
     apply(machine, named(b"first"))
     tracemalloc.start()
@@ -101,7 +101,7 @@ def test_the_room_that_is_counted_is_the_memory_that_is_taken():
 
 
 @given(st.integers(1, 7), st.binary() | st.sampled_from([b"0", b"-1", b"9" * 18, b"*0\r\n", b"*1\r\n$0\r\n\r\n"]))
-def test_a_senseless_order_stops_no_node(place, word):
+def test_malformed_control_command_does_not_halt_the_node(place, word):
     machine = StateMachine()
     (words,) = commands_in(named(b"k"))
     words[place : place + 1] = [word]
@@ -110,7 +110,7 @@ def test_a_senseless_order_stops_no_node(place, word):
 
 
 @given(st.integers(0, 80), st.binary(max_size=4))
-def test_damage_in_a_snapshot_is_named(place, damage):
+def test_damaged_snapshot_is_reported(place, damage):
     machine = StateMachine()
     apply(machine, named(b"k"))
     packed = machine.receipts.packed()

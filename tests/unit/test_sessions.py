@@ -1,4 +1,4 @@
-"""Client sessions: a request runs once, its answer is given as often as it is asked for, and memory has an end."""
+"""Client sessions: a request runs once, every retry gets the same reply, and memory is bounded."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_an_error_is_a_reply_like_any_other():
     assert node.run(2, b"INCR", b"k") == first
 
 
-def test_a_transaction_runs_once_and_a_broken_one_stays_broken():
+def test_transaction_runs_once_and_an_aborted_one_stays_aborted():
     node = Node()
     commands = [[b"INCR", b"n"], [b"INCR", b"n"]]
     assert [node.transaction(1, *commands)[0] for _ in range(2)] == [b"*2\r\n:1\r\n:2\r\n"] * 2
@@ -86,7 +86,7 @@ def test_a_transaction_runs_once_and_a_broken_one_stays_broken():
     assert node.run(4, b"GET", b"n")[0] == b"$1\r\n3\r\n"
 
 
-def test_what_was_acknowledged_is_forgotten_and_cannot_run_again():
+def test_acknowledged_request_is_forgotten_and_cannot_run_again():
     node = Node()
     for sequence in (1, 2, 3):
         node.run(sequence, b"INCR", b"n")
@@ -107,7 +107,7 @@ def test_an_old_acknowledgement_does_not_take_a_newer_one_back():
     assert isinstance(node.run(3, b"INCR", b"n"), SessionError)
 
 
-def test_too_many_replies_that_nobody_acknowledged_are_refused_until_some_are():
+def test_requests_are_refused_while_too_many_replies_are_unacknowledged():
     node = Node()
     for sequence in range(1, REPLIES_MAX + 1):
         node.run(sequence, b"INCR", b"n")
@@ -121,7 +121,7 @@ def test_too_many_replies_that_nobody_acknowledged_are_refused_until_some_are():
     assert node.run(REPLIES_MAX + 1, b"INCR", b"n", acknowledged=1)[0] == b":%d\r\n" % (REPLIES_MAX + 1)
 
 
-def test_a_session_nobody_opened_runs_nothing():
+def test_unknown_session_runs_nothing():
     node = Node()
     refused = node.run(1, b"SET", b"k", b"v", session=b"x" * SESSION_ID_BYTES)
     assert isinstance(refused, SessionError)
@@ -129,7 +129,7 @@ def test_a_session_nobody_opened_runs_nothing():
     assert node.run(1, b"EXISTS", b"k")[0] == b":0\r\n"
 
 
-def test_a_session_expires_by_the_stamps_and_each_use_renews_it():
+def test_session_expires_by_entry_timestamps_and_each_use_renews_it():
     node = Node()
     assert node.run(1, b"INCR", b"n", at=TTL_MS - 1)[0] == b":1\r\n"
     assert node.run(2, b"INCR", b"n", at=2 * TTL_MS - 2)[0] == b":2\r\n"
@@ -137,7 +137,7 @@ def test_a_session_expires_by_the_stamps_and_each_use_renews_it():
     assert isinstance(node.run(3, b"INCR", b"n", at=0), SessionError)
 
 
-def test_a_session_behind_one_that_lives_longer_expires_all_the_same():
+def test_session_expires_even_behind_a_longer_lived_one():
     node = Node()
     node.open(ttl_ms=10 * TTL_MS)
     short = bytes.fromhex(node.open(ttl_ms=5).decode())
@@ -156,7 +156,7 @@ def test_expired_sessions_are_removed_a_bounded_number_each_entry():
     assert counts == [COLLECT_PER_ENTRY + 1, 1, 0]
 
 
-def test_one_session_too_many_pushes_out_the_one_unused_for_longest(monkeypatch):
+def test_least_recently_used_session_is_evicted(monkeypatch):
     monkeypatch.setattr(sessions_module, "SESSIONS_MAX", 3)
     node = Node()
     names = [node.session, *(bytes.fromhex(node.open().decode()) for _ in range(2))]
@@ -167,21 +167,21 @@ def test_one_session_too_many_pushes_out_the_one_unused_for_longest(monkeypatch)
     assert node.run(1, b"INCR", b"n")[0] == b":1\r\n"
 
 
-def test_ids_are_places_in_the_log_and_never_the_same():
+def test_session_ids_are_unique_log_positions():
     sessions = Sessions()
     names = [sessions.open(index, ordinal, TTL_MS, 0) for index in (1, 256, 2**40) for ordinal in (0, 1, 256)]
     assert len(set(names)) == len(names)
     assert all(len(bytes.fromhex(name.decode())) == SESSION_ID_BYTES for name in names)
 
 
-def test_a_place_that_is_taken_a_second_time_after_a_loss_of_quorum_is_another_session():
+def test_position_reused_after_quorum_loss_gives_another_session_id():
     lost, kept = (Sessions().open(7, 0, TTL_MS, now_ms) for now_ms in (1_700_000_000_000, 1_700_000_060_000))
     assert lost != kept
 
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.integers(1, 8), st.integers(0, 8)), max_size=40))
-def test_whatever_is_repeated_and_acknowledged_a_request_has_one_effect_and_one_answer(asked):
+def test_request_has_one_effect_and_one_reply_under_any_retries(asked):
     node = Node()
     answers: dict[int, object] = {}
     for sequence, acknowledged in asked:
@@ -193,7 +193,7 @@ def test_whatever_is_repeated_and_acknowledged_a_request_has_one_effect_and_one_
     assert node.machine.keyspace[0].get(b"n") == (b"%d" % len(answers) if answers else None)
 
 
-def test_a_reply_too_large_to_be_kept_is_an_error_that_says_that_it_was_applied(monkeypatch):
+def test_oversized_reply_becomes_an_error_saying_it_was_applied(monkeypatch):
     monkeypatch.setattr("raftkv.machine.machine.SESSION_REPLY_BYTES_MAX", 1000)
     client = Node()
     client.run(1, b"SET", b"k", b"x" * 600)

@@ -1,4 +1,4 @@
-"""What a dumped state says of itself, against the machine that dumped it."""
+"""The summary of a snapshot matches the state machine that wrote it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def machine_of(index, stamp_ms, keys, sessions):
     index=st.integers(1, 2**64 - 1), stamp_ms=st.integers(0, 2**62), keys=st.sets(st.binary(min_size=1, max_size=9), max_size=20),
     sessions=st.integers(0, 20), cut=st.integers(1, 400),
 )  # fmt: skip
-def test_stamp_and_keys_are_found_however_the_bytes_are_cut(index, stamp_ms, keys, sessions, cut):
+def test_timestamp_and_key_count_are_found_however_the_bytes_are_split(index, stamp_ms, keys, sessions, cut):
     data = b"".join(machine_of(index, stamp_ms, keys, sessions).dump())
     summary = StateSummary()
     for at in range(0, len(data), cut):

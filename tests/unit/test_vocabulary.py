@@ -109,7 +109,7 @@ def test_a_snapshot_of_a_release_implies_the_version_of_what_it_holds(name, vers
     assert write.load_snapshot(str(path)).machine.cluster_version == version
 
 
-def test_a_new_part_is_never_written_in_a_format_whose_readers_would_drop_it():
+def test_new_component_is_never_written_in_a_format_whose_readers_would_drop_it():
     assert write.state_version(encode_state(State(0, 1, 1, [], [], 0, parts={b"new": b"x"}))) == 6
 
 

@@ -1,4 +1,4 @@
-"""Clients that wait for elements, as a state machine sees them."""
+"""Blocked clients as replicated state."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def words(text: str) -> list[bytes]:
 
 
 class Stage:
-    """A machine, and the answers of its clients by their numbers."""
+    """A state machine, and the replies that its blocked clients have received, by client ID."""
 
     def __init__(self) -> None:
         self.machine = StateMachine(digest_interval=8)
@@ -64,7 +64,7 @@ def stage() -> Stage:
     return Stage()
 
 
-def test_who_waits_longest_is_served_before_the_next_command_runs(stage: Stage) -> None:
+def test_longest_blocked_client_is_served_before_the_next_command(stage: Stage) -> None:
     stage.ask(1, "BLPOP q 0")
     stage.ask(2, "BLPOP q 0", home=b"n2/b")
     assert stage.take() == {}
@@ -75,7 +75,7 @@ def test_who_waits_longest_is_served_before_the_next_command_runs(stage: Stage) 
     assert stage.do("LRANGE q 0 -1") == [[b"c"]]
 
 
-def test_time_passes_by_the_log(stage: Stage) -> None:
+def test_timeouts_follow_log_time(stage: Stage) -> None:
     stage.ask(1, "BLPOP q 0.05", 50)
     stage.ask(2, "BLPOP q 9", 9000)
     assert stage.machine.next_expiry_ms == 1050
@@ -88,7 +88,7 @@ def test_time_passes_by_the_log(stage: Stage) -> None:
     assert stage.machine.next_expiry_ms is None
 
 
-def test_what_a_client_has_not_got_goes_back_in_its_order(stage: Stage) -> None:
+def test_undelivered_elements_are_put_back_in_order(stage: Stage) -> None:
     stage.ask(1, "BLPOP q 0")
     stage.ask(2, "BLPOP q 0")
     stage.ask(3, "BRPOP q 0")
@@ -115,7 +115,7 @@ def test_what_a_client_has_not_got_goes_back_in_its_order(stage: Stage) -> None:
         ("ZADD z 1.5 a 2 b", "BZMPOP 0 1 z MAX COUNT 5", "ZRANGE z 0 -1 WITHSCORES"),
     ],
 )
-def test_everything_that_is_taken_can_go_back(stage: Stage, filled: str, command: str, there: str) -> None:
+def test_every_blocking_pop_can_be_undone(stage: Stage, filled: str, command: str, there: str) -> None:
     stage.do(filled)
     before = stage.do(there)
     stage.ask(1, command)
@@ -126,7 +126,7 @@ def test_everything_that_is_taken_can_go_back(stage: Stage, filled: str, command
 
 
 @pytest.mark.parametrize(("version", "left"), [(3, [b"a"]), (2, [])])
-def test_a_full_disk_keeps_no_element_from_going_back_but_in_old_logs(stage: Stage, version: int, left: list) -> None:
+def test_full_disk_does_not_prevent_undo_except_in_old_logs(stage: Stage, version: int, left: list) -> None:
     stage.ask(1, "BLPOP q 0")
     stage.do("RPUSH q a")
     stage.order(Group(ALARM, 0, 1, encode_commands([words("RAISE n2 NOSPACE full")])))
@@ -134,7 +134,7 @@ def test_a_full_disk_keeps_no_element_from_going_back_but_in_old_logs(stage: Sta
     assert stage.do("RPUSH q b; LRANGE q 0 -1") == [stage.machine.refusal, left]
 
 
-def test_the_next_one_gets_what_went_back(stage: Stage) -> None:
+def test_next_client_gets_an_element_that_was_put_back(stage: Stage) -> None:
     stage.ask(1, "BLPOP q 0")
     stage.ask(1, "BLPOP q 0", home=b"n2/b")
     stage.do("RPUSH q a")
@@ -144,7 +144,7 @@ def test_the_next_one_gets_what_went_back(stage: Stage) -> None:
     assert stage.do("EXISTS q") == [0]
 
 
-def test_an_answer_that_is_asked_for_again_stays(stage: Stage) -> None:
+def test_retried_reply_is_not_undone(stage: Stage) -> None:
     stage.ask(1, "BLPOP q 0")
     stage.do("RPUSH q a b")
     assert stage.take() == {1: [b"q", b"a"]}
@@ -154,7 +154,7 @@ def test_an_answer_that_is_asked_for_again_stays(stage: Stage) -> None:
     assert stage.do("LRANGE q 0 -1") == [[b"b"]]
 
 
-def test_a_node_that_has_ended_gives_back_what_it_had_not_given(stage: Stage) -> None:
+def test_undelivered_elements_of_an_exited_node_are_put_back(stage: Stage) -> None:
     for client in (1, 2, 3, 4):
         stage.ask(client, "BLPOP q 0")
     stage.do("RPUSH q a")
@@ -166,7 +166,7 @@ def test_a_node_that_has_ended_gives_back_what_it_had_not_given(stage: Stage) ->
     assert stage.machine.waiting.homes == {}
 
 
-def test_who_is_forgotten_waits_anew_when_it_asks_again(stage: Stage) -> None:
+def test_dropped_client_blocks_again_when_it_retries(stage: Stage) -> None:
     stage.ask(1, "BLPOP q 0")
     stage.order(waiting.gone(b"n1/a", []))
     assert stage.take() == {0: b"n1/a"}
@@ -176,7 +176,7 @@ def test_who_is_forgotten_waits_anew_when_it_asks_again(stage: Stage) -> None:
     assert stage.take() == {1: [b"q", b"a"]}
 
 
-def test_a_session_gets_its_answer_wherever_it_asks(stage: Stage) -> None:
+def test_session_gets_its_reply_through_any_node(stage: Stage) -> None:
     (identity,) = stage.order(Group(OPEN, 0, 0, b"", numbers=(60_000,)))
     run = Run(bytes.fromhex(identity.decode()), 1, 0)
     stage.ask(1, "BLPOP q 0", run=run)
@@ -188,7 +188,7 @@ def test_a_session_gets_its_answer_wherever_it_asks(stage: Stage) -> None:
     assert stage.do("LRANGE q 0 -1") == [[b"b"]]
 
 
-def test_replicas_that_differ_in_who_waits_find_out(stage: Stage) -> None:
+def test_digest_covers_blocked_clients(stage: Stage) -> None:
     found = []
     for client in (1, 2):
         one = Stage()
@@ -215,12 +215,12 @@ def test_replicas_that_differ_in_who_waits_find_out(stage: Stage) -> None:
         [],
     ],
 )
-def test_what_would_stop_every_replica_is_refused_before(words: list[bytes]) -> None:
-    with pytest.raises(InvariantError, match="waiting clients"):
+def test_malformed_waiting_group_is_refused_before_the_log(words: list[bytes]) -> None:
+    with pytest.raises(InvariantError, match="malformed WAITING group"):
         StateMachine().examine(Group(WAITING, 0, bool(words), encode_commands([words] if words else [])))
 
 
-def test_readers_take_nothing_and_wait_for_what_comes_after_they_asked(stage: Stage) -> None:
+def test_xread_consumes_nothing_and_waits_for_later_entries(stage: Stage) -> None:
     stage.do("XADD s 1-0 f a")
     stage.ask(1, "XREAD BLOCK 0 STREAMS s $")
     stage.ask(2, "XREAD BLOCK 0 STREAMS t s $ 2")
@@ -233,7 +233,7 @@ def test_readers_take_nothing_and_wait_for_what_comes_after_they_asked(stage: St
     assert stage.do("XLEN s") == [3]
 
 
-def test_what_a_consumer_has_not_got_stays_pending(stage: Stage) -> None:
+def test_undelivered_stream_entry_stays_pending(stage: Stage) -> None:
     stage.do("XGROUP CREATE s g $ MKSTREAM")
     stage.ask(1, "XREADGROUP GROUP g ada BLOCK 0 STREAMS s >")
     stage.do("XADD s 1 f a")
@@ -241,7 +241,7 @@ def test_what_a_consumer_has_not_got_stays_pending(stage: Stage) -> None:
     assert stage.do("XPENDING s g")[0][:2] == [1, b"1-0"]
 
 
-def test_a_consumer_is_told_by_the_entry_at_which_its_stream_expires(stage: Stage) -> None:
+def test_consumer_is_unblocked_by_the_entry_that_expires_its_stream(stage: Stage) -> None:
     stage.do("XGROUP CREATE s g $ MKSTREAM; PEXPIRE s 10")
     stage.ask(1, "XREADGROUP GROUP g ada BLOCK 0 STREAMS s >")
     stage.now_ms += 10
@@ -261,7 +261,7 @@ def test_a_replica_from_a_snapshot_serves_keys_in_the_same_order(stage: Stage) -
     assert stage.take() == other.take() != {}
 
 
-def test_nobody_is_served_within_a_transaction_whatever_a_node_tells_of():
+def test_no_client_is_served_within_a_transaction_even_with_notifications_on():
     script = b"redis.call('RPUSH', 'l', 'a') return redis.call('LLEN', 'l')"
     telling, silent = Stage(), Stage()
     events = Events(lambda: telling.machine.keyspace, lambda *_: None)

@@ -1,4 +1,4 @@
-"""WATCH as replicated state: what breaks a watch, what does not, and what bounds them."""
+"""WATCH as replicated state: which changes invalidate a watch, and how watches are bounded."""
 
 from __future__ import annotations
 
@@ -72,14 +72,14 @@ def test_a_change_in_the_entry_of_the_watch_is_not_later(state):
     ],
     ids=lambda words: b" ".join(words).decode(),
 )  # fmt: skip
-def test_what_leaves_the_key_as_it_is_leaves_its_watch(state, words):
+def test_command_that_leaves_the_key_unchanged_keeps_the_watch(state, words):
     state.run(1, b"SET", b"k", b"v")
     state.watch(2, b"k")
     state.run(3, *words)
     assert state.unchanged(2)
 
 
-def test_databases_are_watched_by_number_also_when_they_change_places(state):
+def test_watches_follow_the_database_number_across_swapdb(state):
     state.watch(1, b"k")
     state.watch(1, b"k", database=1)
     state.run(2, b"SET", b"k", b"v", database=2)
@@ -94,7 +94,7 @@ def test_databases_are_watched_by_number_also_when_they_change_places(state):
     assert not state.unchanged(4)
 
 
-def test_a_watch_that_nobody_registered_is_broken(state):
+def test_unregistered_watch_fails(state):
     assert not state.unchanged(1)
     state.watch(1, b"k")
     assert not state.unchanged(1, key=b"other")
@@ -120,7 +120,7 @@ def test_a_key_that_had_expired_already_is_watched_as_missing(state):
     assert not state.unchanged(2)
 
 
-def test_a_watch_of_an_expired_key_does_not_mend_one_from_when_it_lived(state):
+def test_rewatching_an_expired_key_does_not_revive_an_earlier_watch(state):
     state.run(1, b"SET", b"k", b"v", b"PX", b"100")
     state.watch(2, b"k")
     state.keyspace.now_ms += 100
@@ -129,7 +129,7 @@ def test_a_watch_of_an_expired_key_does_not_mend_one_from_when_it_lived(state):
     assert state.unchanged(3)
 
 
-def test_a_watch_lasts_its_time_and_a_new_one_renews_it(state):
+def test_watch_expires_and_registering_again_renews_it(state):
     state.watch(1, b"old", b"k")
     state.keyspace.now_ms += TTL_MS - 1
     state.watch(2, b"k")
@@ -141,7 +141,7 @@ def test_a_watch_lasts_its_time_and_a_new_one_renews_it(state):
     assert state.unchanged(2)
 
 
-def test_one_watch_too_many_pushes_out_the_one_registered_first(state, monkeypatch):
+def test_oldest_watch_is_evicted(state, monkeypatch):
     assert WATCHES_MAX >= 1 << 16
     monkeypatch.setattr(watches_module, "WATCHES_MAX", 2)
     state.watch(1, b"a", b"b")
