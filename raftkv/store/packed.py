@@ -42,7 +42,7 @@ def _slice(data: bytes, at: int, size: int, what: str) -> bytes:
 def lzf(data: bytes, size: int) -> bytes:
     """Decompress LZF data that must expand to exactly ``size`` bytes. Raises PackedError."""
     if size > LZF_RATIO_MAX * len(data):
-        raise PackedError(f"{size} bytes cannot come out of {len(data)} bytes of LZF")
+        raise PackedError(f"{len(data)} bytes of LZF cannot expand to {size} bytes")
     out = bytearray()
     at, end = 0, len(data)
     try:
@@ -73,7 +73,7 @@ def lzf(data: bytes, size: int) -> bytes:
 def _repeat(out: bytearray, start: int, length: int) -> None:
     """Append ``length`` bytes copied from offset ``start``. The source may overlap the appended bytes."""
     if start < 0:
-        raise PackedError("an LZF block refers to what is before its start")
+        raise PackedError("an LZF block refers to data before its start")
     there = len(out) - start
     if there >= length:
         out += out[start : start + length]
@@ -96,7 +96,7 @@ def ziplist(data: bytes) -> list[bytes]:
     """Decode a ziplist, used up to Redis 6.2. Raises PackedError."""
     what = "a ziplist"
     if len(data) < 11 or int.from_bytes(data[:4], "little") != len(data):
-        raise PackedError(f"{what} of {len(data)} bytes declares another length")
+        raise PackedError(f"{what} of {len(data)} bytes declares a different length")
     count = int.from_bytes(data[8:10], "little")
     found: list[bytes] = []
     at = 10
@@ -126,7 +126,7 @@ def _ziplist_entry(data: bytes, at: int) -> tuple[bytes, int]:
     elif 0xF1 <= form <= 0xFD:
         return b"%d" % (form - 0xF1), at + 1
     else:
-        raise PackedError(f"{what} holds an entry of unknown form {form:#x}")
+        raise PackedError(f"{what} has an entry with unknown encoding {form:#x}")
     return _slice(data, start, size, what), start + size
 
 
@@ -139,7 +139,7 @@ def listpack(data: bytes) -> list[bytes]:
     """Decode a listpack, used since Redis 7. Raises PackedError."""
     what = "a listpack"
     if len(data) < 7 or int.from_bytes(data[:4], "little") != len(data):
-        raise PackedError(f"{what} of {len(data)} bytes declares another length")
+        raise PackedError(f"{what} of {len(data)} bytes declares a different length")
     count = int.from_bytes(data[4:6], "little")
     found: list[bytes] = []
     at = 6
@@ -172,7 +172,7 @@ def _listpack_entry(data: bytes, at: int) -> tuple[bytes, int]:
         width = _LISTPACK_NUMBERS[form]
         return _number(data, at + 1, width, what), at + 1 + width
     else:
-        raise PackedError(f"{what} holds an entry of unknown form {form:#x}")
+        raise PackedError(f"{what} has an entry with unknown encoding {form:#x}")
     return _slice(data, start, size, what), start + size
 
 

@@ -35,7 +35,7 @@ def _packed_hash(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
     reader.take(_TIME_BYTES)
     words = listpack(reader.string())
     if len(words) % 3:
-        raise PackedError(f"a hash with deadlines has {len(words)} words, not three for each field")
+        raise PackedError(f"a hash with field TTLs has {len(words)} items, expected three per field")
     if any(at_ms != b"0" for at_ms in words[2::3]):
         reader.lacks(FIELD_DEADLINES)
     return zip(words[::3], words[1::3], strict=True)
@@ -62,7 +62,7 @@ def _array(reader: Reader) -> Iterator[bytes]:
         elif form in {1, 2}:  # an integer, a double
             reader.take(8)
         else:
-            raise PackedError(f"an element of an array of unknown form {form}")
+            raise PackedError(f"an array element has unknown encoding {form}")
     return iter(())
 
 

@@ -89,8 +89,8 @@ class Skipped:
     def refused(self, where: str) -> UnsupportedError:
         """Return the error to raise when skipping was not requested."""
         return UnsupportedError(
-            f"{where} holds what raftkv does not have: {self.kind} ({self.name}); "
-            f"--skip-unsupported leaves such things out, and names them{self.advice and '. '}{self.advice}"
+            f"{where} contains data that raftkv does not support: {self.kind} ({self.name}); "
+            f"--skip-unsupported skips such data and lists it{self.advice and '. '}{self.advice}"
         )
 
 
@@ -136,7 +136,7 @@ class Source:
         left = size
         while left:
             if self._start == len(self._buffer) and not self._fill():
-                raise self.wrong(f"the file ends here, {left} bytes before it should")
+                raise self.wrong(f"the file ends {left} bytes too early")
             part = self._buffer[self._start : self._start + left]
             self._start += len(part)
             self.at += len(part)
@@ -159,7 +159,7 @@ class Source:
         if found < 0:
             if len(self.peek(limit)) < limit:
                 return None
-            raise self.wrong(f"no line of at most {limit} bytes")
+            raise self.wrong(f"a line is longer than {limit} bytes")
         return self.take(found + 1)[:-1].removesuffix(b"\r")
 
     def _fill(self) -> bool:
@@ -224,7 +224,7 @@ class RdbReader:
         digits = head.removeprefix(VALKEY_MAGIC if valkey else MAGIC)
         if digits == head or not digits.isdigit():
             raise ImportedFileError(
-                f"{source.name} is no RDB file: it does not begin with {MAGIC.decode()} and a version"
+                f"{source.name} is not an RDB file: it does not begin with {MAGIC.decode()} and a version"
             )
         self.version = int(digits)
         if not (self.version == VALKEY_VERSION if valkey else 1 <= self.version <= VERSION_MAX):
@@ -253,7 +253,7 @@ class RdbReader:
         """Read an RDB length, an unsigned number of up to 64 bits."""
         length, special = self._length_or_form()
         if special:
-            raise self.source.wrong("an encoded string where a length has to be")
+            raise self.source.wrong("expected a length, found an encoded string")
         return length
 
     def _length_or_form(self) -> tuple[int, bool]:
@@ -270,7 +270,7 @@ class RdbReader:
             return int.from_bytes(take(4), "big"), False
         if first == 0x81:
             return int.from_bytes(take(8), "big"), False
-        raise self.source.wrong(f"a length of unknown form {first:#x}")
+        raise self.source.wrong(f"unknown length encoding {first:#x}")
 
     def string(self) -> bytes:
         """Read a string, decoding the integer and LZF encodings."""
@@ -281,13 +281,13 @@ class RdbReader:
         if length < 3:
             return b"%d" % int.from_bytes(take(1 << length), "little", signed=True)
         if length > 3:
-            raise self.source.wrong(f"a string of unknown form {length}")
+            raise self.source.wrong(f"unknown string encoding {length}")
         packed, size = self._checked(self.length()), self._checked(self.length())
         return lzf(take(packed), size)
 
     def _checked(self, length: int) -> int:
         if length > STRING_BYTES_MAX:
-            raise self.source.wrong(f"a string of {length} bytes is declared, {STRING_BYTES_MAX} are the most")
+            raise self.source.wrong(f"a string of {length} bytes is declared; the maximum is {STRING_BYTES_MAX}")
         return length
 
     def _old_double(self) -> float:
@@ -306,7 +306,7 @@ class RdbReader:
         except ValueError:
             score = math.nan
         if math.isnan(score):
-            raise self.source.wrong(f"{text[:40]!r} is no score")
+            raise self.source.wrong(f"{text[:40]!r} is not a valid score")
         return score
 
     # ------------------------------------------------------------ opcodes
@@ -432,7 +432,7 @@ class RdbReader:
         if kind in {"list", "set"}:
             return kind, iter(found)
         if len(found) % 2:
-            raise self.source.wrong(f"a {kind} of {len(found)} words, which are no pairs")
+            raise self.source.wrong(f"a {kind} has an odd number of items ({len(found)})")
         pairs = zip(found[::2], found[1::2], strict=True)
         if kind == "hash":
             return kind, pairs
@@ -465,7 +465,7 @@ class RdbReader:
         for _ in range(self.length()):
             form = self.length()
             if form not in {1, 2}:
-                raise self.source.wrong(f"a node of a list of unknown form {form}")
+                raise self.source.wrong(f"unknown list node encoding {form}")
             node = self.string()
             yield from [node] if form == _PLAIN_NODE else listpack(node)
 
@@ -478,7 +478,7 @@ class RdbReader:
 
     def _document(self) -> Iterator[bytes]:
         if self.length() not in rdb_documents.READABLE or self.length() != rdb_documents.STRING_FIELD:
-            raise self.source.wrong("a value of a module that is no JSON document")
+            raise self.source.wrong("a module value is not a JSON document")
         text = self.string()
         self._module_fields()
         try:
@@ -500,7 +500,7 @@ class RdbReader:
             elif form == 5:
                 self.string()
             else:
-                raise self.source.wrong(f"a field of a module of unknown form {form}")
+                raise self.source.wrong(f"unknown module field encoding {form}")
         return used
 
 

@@ -100,7 +100,7 @@ def read(reader: Reader, code: int) -> Iterator[Words]:
     for _ in range(reader.length()):
         first = reader.string()
         if len(first) != _ID_BYTES:
-            raise PackedError(f"a node of a stream begins with {len(first)} bytes, which are no id")
+            raise PackedError(f"a stream node's key has {len(first)} bytes and is not a valid ID")
         for words in _node(first, listpack(reader.string())):
             entries += 1
             yield words
@@ -155,9 +155,9 @@ def _node(first: Id, words: list[bytes]) -> Iterator[Words]:
             if not flags & 1:
                 yield (b"XADD", id_text(id_of((ms + ms_more) % _U64, (sequence + sequence_more) % _U64)), *pairs)
     except (ValueError, IndexError) as error:
-        raise PackedError("a node of a stream is not what it declares") from error
+        raise PackedError("a stream node does not match its header") from error
     if at != len(words):
-        raise PackedError(f"a node of a stream has {len(words)} words and declares {at}")
+        raise PackedError(f"a stream node has {len(words)} items but declares {at}")
 
 
 def _groups(reader: Reader, code: int) -> Iterator[Words]:

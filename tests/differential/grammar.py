@@ -1,8 +1,8 @@
-"""Random commands from one-line templates.
+"""Generates random commands from one-line templates.
 
-``SET <key> <value> [NX | XX] [EX <seconds>]``: ``<pool>`` is drawn from a pool, ``[...]`` is there half of the time,
-``a | b`` inside brackets or parentheses is one of both, ``item+`` is there one to four times. Now and then a word is
-lost, doubled or replaced, so that arity and syntax errors are compared too.
+In ``SET <key> <value> [NX | XX] [EX <seconds>]``, ``<name>`` is drawn from a pool, ``[...]`` is included half of the
+time, ``a | b`` inside brackets or parentheses picks one alternative, and ``item+`` repeats one to four times.
+Occasionally an argument is dropped, duplicated or replaced, so that arity and syntax errors are compared too.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ _TOKEN = re.compile(r"<[a-z_]+>\+?|[\[\]()|]\+?|[^\s\[\]()|]+")
 _MUTATION_RATE = 0.03
 _LOWER_CASE_RATE = 0.2
 _NEVER_MUTATED = (b"SELECT", b"EVALSHA", b"OBJECT", b"MEMORY", b"SPOP")
-"""Played by the harness; checks its arguments before the script runs; a binary word would be shown in an error; bytes of our own; random."""
+"""Commands that are never mutated: the harness emulates SELECT, EVALSHA validates arguments first, OBJECT would quote
+binary data in an error, MEMORY sizes differ from Redis, and SPOP is random.
+"""
 
 
 @dataclass(frozen=True)
@@ -27,7 +29,7 @@ class Group:
     pools: dict[str, tuple[bytes, ...]]
 
     def generate(self, rng: Random, count: int) -> list[list[bytes]]:
-        """``count`` commands."""
+        """Return ``count`` random commands."""
         return [self._one(rng) for _ in range(count)]
 
     def _one(self, rng: Random) -> list[bytes]:
@@ -40,7 +42,7 @@ class Group:
 def _alternatives(
     tokens: list[str], at: int, pools: dict[str, tuple[bytes, ...]], rng: Random
 ) -> tuple[list[bytes], int]:
-    """One of the rows between ``|``, up to a closing bracket or the end."""
+    """Expand one of the ``|`` alternatives up to the closing bracket. Return its arguments and the next token index."""
     rows: list[list[bytes]] = [[]]
     while at < len(tokens) and tokens[at][0] not in "])":
         token = tokens[at]

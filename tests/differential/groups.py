@@ -1,8 +1,7 @@
-"""What is compared with Redis, by family of commands.
+"""The command templates for differential tests against Redis, by command family.
 
-Left out on purpose: draws at random (only what does not depend on the draw is here), deadlines a few ms
-away, and OBJECT ENCODING of values that Redis stores differently for how they came to be (a hash that lost its long
-field stays a hashtable).
+Deliberately omitted: replies that depend on a random draw, deadlines a few milliseconds away, and OBJECT ENCODING of
+values whose Redis encoding depends on their history (a hash that lost its long field stays a hashtable).
 """
 
 from __future__ import annotations
@@ -48,12 +47,12 @@ _UNIX_SECONDS = (b"4102444800", b"4102444900", b"1", b"0", b"-1", b"922337203685
 _UNIX_MILLISECONDS = (b"4102444800123", b"4102444900500", b"1", b"0", b"-5", b"9223372036854775807", b"x")
 
 _PATIENCE = (b"0.001", b"0.001", b"1e-5", b"0x.004", b"-1", b"x", b"nan", b"inf", b"")
-"""Never 0: the one client that there is would wait for ever."""
+"""Timeouts for blocking commands. 0 is excluded, because the only client would block forever."""
 _TIME_POOLS = {
     "seconds": _SECONDS, "milliseconds": _MILLISECONDS, "unix": _UNIX_SECONDS, "unix_ms": _UNIX_MILLISECONDS,
 }  # fmt: skip
 _ANY_TYPE = ("LPUSH <key> <value>+", "SADD <key> <value>+", "HSET <key> <value> <value>", "ZADD <key> 1 <value>")
-"""So that wrong types are met."""
+"""Commands that create keys of other types, to provoke WRONGTYPE errors."""
 
 STRINGS = Group(
     "strings",
@@ -229,7 +228,7 @@ ZSETS = Group(
     },
 )  # fmt: skip
 
-# Redis knows the texts of the installed redis-py only: `make lowest` compares those of before 8.2.
+# Redis has loaded only the scripts of the installed redis-py. `make lowest` compares those from before 8.2.
 _RELEASE, _EXTEND, _REACQUIRE = (sha1(text.encode()).hexdigest() for text in LOCK_SCRIPTS)
 LOCKS = Group(
     "locks",
@@ -292,7 +291,7 @@ HYPERLOGLOGS = Group(
     },
 )  # fmt: skip
 
-# Left out: numbers out of range, after which Redis 7.0 refuses whatever it sorts next.
+# Out-of-range numbers are omitted: after one, Redis 7.0 also rejects the next SORT.
 SORTING = Group(
     "sorting",
     (
@@ -368,7 +367,7 @@ GEO = Group(
 )  # fmt: skip
 
 
-# No entry gets its id from a clock here: tests/differential/test_streams.py has those.
+# No template uses clock-generated IDs. tests/differential/test_streams.py covers those.
 _GROUPED = "XREADGROUP GROUP <group> <consumer>"
 STREAMS = Group(
     "streams",

@@ -1,4 +1,6 @@
-"""The same commands to :mod:`raftkv.commands` and to redis-server; every reply compared, error texts included."""
+"""Runs the same commands on :mod:`raftkv.commands` and on redis-server, and compares every reply, including error
+messages.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from typing import Any
 
 from redis.lock import Lock
 
-import raftkv.commands  # noqa: F401 -- fills the table
+import raftkv.commands  # noqa: F401 -- registers the commands
 from raftkv.commands.args import format_float
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import RaftKVError
@@ -31,19 +33,19 @@ from tests.ports import free_ports
 
 START_TIMEOUT_S = 10
 LINE_BREAKS = str.maketrans("\r\n", "  ")
-"""An error is one line, so that the encoder, as Redis does, replaces what would end it."""
+"""Replaces line breaks in error messages with spaces, as both the RESP encoder and Redis do."""
 LOCK_SCRIPTS = (Lock.LUA_RELEASE_SCRIPT, Lock.LUA_EXTEND_SCRIPT, Lock.LUA_REACQUIRE_SCRIPT)
 
 
 # ------------------------------------------------------------------ the reference
 @contextmanager
 def redis_server(folder: Path) -> Iterator[int]:
-    """A redis-server of our own on a free port, with Redis' defaults and no persistence; yields the port."""
+    """Run a private redis-server on a free port, with default settings and no persistence, and yield the port."""
     binary = shutil.which("redis-server")
     assert binary is not None
     [port] = free_ports(1)
     arguments = ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(folder)]
-    environment = os.environ | {"LC_ALL": "C"}  # SORT ALPHA compares as the locale says
+    environment = os.environ | {"LC_ALL": "C"}  # SORT ALPHA depends on the locale
     with (folder / "redis.log").open("wb") as log:
         process = subprocess.Popen([binary, *arguments], stdout=log, stderr=subprocess.STDOUT, env=environment)
     try:
@@ -67,10 +69,12 @@ def _wait_until_it_answers(port: int, process: subprocess.Popen[bytes], folder: 
             return
 
 
-# ------------------------------------------------------------------ ours
+# ------------------------------------------------------------------ the system under test
 @dataclass
 class Subject:
-    """A keyspace of ours, driven by words; ``proto`` says how its replies are to be seen."""
+    """A raftkv keyspace that executes commands directly. ``proto`` is the RESP version in which replies are
+    compared.
+    """
 
     proto: int
     keyspace: Keyspace = field(default_factory=Keyspace)
@@ -78,13 +82,13 @@ class Subject:
     index: int = 0
 
     def __post_init__(self) -> None:
-        # Redis uses its clock; the same time here, because absolute times in commands are compared with it.
+        # Use the real time like Redis does, because commands contain absolute timestamps.
         self.keyspace.now_ms = time.time_ns() // 1_000_000
         self.digest = StateDigest(self.keyspace)
 
     def run(self, argv: list[bytes]) -> Seen:
         self.index += 1
-        if argv[0].upper() == b"SELECT":  # a connection command; the connection here is this object
+        if argv[0].upper() == b"SELECT":  # a connection command, and this object stands in for the connection
             self.db = int(argv[1])
             return "simple", "OK"
         before = digest_of(self.keyspace) if self.index % 50 == 0 else None
@@ -94,15 +98,15 @@ class Subject:
         except RaftKVError as error:
             assert before is None or digest_of(self.keyspace) == before, f"{argv} failed and changed the state"
             return see(error, self.proto)
-        # Whoever has waited in vain is answered the same by all commands.
+        # Every blocking command replies with a nil array on timeout.
         return see(NIL_ARRAY if reply is None and command.blocking is not None else reply, self.proto)
 
     def check(self) -> None:
-        """What must hold of any state: every change was announced, and a snapshot is the state."""
+        """Assert that every change was reported with touch() and that a snapshot round trip preserves the state."""
         assert self.digest.full() == digest_of(self.keyspace), "a command changed a value without touch()"
         stream = b"".join(dump(self.keyspace))
         loaded = load([stream])
-        loaded.library.restore(*self.keyspace.library.state())  # which stands before the keyspace
+        loaded.library.restore(*self.keyspace.library.state())  # snapshots store the library separately
         assert digest_of(loaded) == digest_of(self.keyspace)
         assert b"".join(dump(loaded)) == stream, "a snapshot changes the order of something"
         for mine, theirs in zip(self.keyspace.databases, loaded.databases, strict=True):
@@ -111,7 +115,7 @@ class Subject:
 
 
 def see(reply: Any, proto: int) -> Seen:
-    """What a client sees of a reply (the table in protocol/replies.py)."""
+    """Convert a reply to what a client would receive (see the table in protocol/replies.py)."""
     if reply is None:
         return resp.NULL
     if reply is NIL_ARRAY:
@@ -158,19 +162,19 @@ Loosen = Callable[[Seen], Any]
 
 
 def unordered(seen: Seen) -> Any:
-    """For replies whose order Redis leaves open."""
+    """Sort a reply whose order Redis leaves unspecified."""
     return (seen[0], sorted(seen[1], key=repr)) if isinstance(seen[1], list) else seen
 
 
 def unordered_pairs(seen: Seen) -> Any:
-    """As :func:`unordered`, for a flat row of pairs."""
+    """Like :func:`unordered`, for a flat list of pairs."""
     if seen[0] != "array" or len(seen[1]) % 2 or any(one[0] == "array" for one in seen[1]):
         return unordered(seen)
     return "array", sorted(zip(seen[1][::2], seen[1][1::2], strict=True), key=repr)
 
 
 def scanned(seen: Seen) -> Any:
-    """For a scan that ended in one call."""
+    """Sort the elements of a scan that finished in one call."""
     return (seen[0], [seen[1][0], unordered(seen[1][1])]) if seen[0] == "array" else seen
 
 
@@ -186,18 +190,20 @@ LOOSE: dict[bytes, Loosen] = {
 }  # fmt: skip
 CURSOR_AT = {b"SCAN": 1, b"SSCAN": 2, b"HSCAN": 2, b"ZSCAN": 2}
 DRAWS = frozenset((b"SRANDMEMBER", b"HRANDFIELD", b"ZRANDMEMBER"))
-"""Only a draw of all members (count 1000 here) does not depend on chance."""
+"""The random-sampling commands. Their results are comparable only if all members are drawn (count 1000 here)."""
 TOLERANCE = {b"TTL": 2, b"EXPIRETIME": 2, b"PTTL": 5000, b"PEXPIRETIME": 5000}
-"""The two clocks differ by what a batch takes: seconds and milliseconds."""
+"""The allowed difference in time replies, in each command's unit. The two clocks drift by the duration of a batch."""
 
 
 def _without_count(seen: Seen) -> Seen:
-    """PFCOUNT is a read here; Redis then writes the count into the string."""
+    """Strip the cached count from a HyperLogLog string. PFCOUNT updates that cache in Redis but not in raftkv."""
     return ("bulk", seen[1][:8] + seen[1][16:]) if seen[0] == "bulk" and (seen[1] or b"").startswith(b"HYLL") else seen
 
 
 def _dumped(seen: Seen) -> Any:
-    """Redis packs what we write plainly, and its sets and hashes have an order of their own."""
+    """Decode a DUMP payload for comparison, since Redis uses compact encodings and its own order for sets and
+    hashes.
+    """
     if seen[0] != "bulk" or seen[1] is None:
         return seen
     assert is_whole(seen[1])
@@ -209,16 +215,20 @@ def _dumped(seen: Seen) -> Any:
 
 
 def _order_is_open(words: list[bytes]) -> bool:
-    """Redis sorts texts that are equal as it likes, and leaves a set as it is."""
+    """Return whether a SORT's order is unspecified: Redis orders ALPHA ties arbitrarily and does not sort for a
+    constant BY.
+    """
     return b"BY" in words and (b"ALPHA" in words or b"*" not in words[words.index(b"BY") + 1])
 
 
 IDLE_TOLERANCE_MS = 20_000
-"""A batch may take long on a busy machine; commands ask for idle times of 0, or of more than twice as much."""
+"""The allowed difference in idle times. A batch can be slow on a busy machine, so commands use thresholds of 0 or over
+twice this.
+"""
 
 
 def alike(ours: Seen, theirs: Seen, name: Any = None) -> bool:
-    """Equal, but for when something was: a number behind such a name, or in a pending entry before its deliveries."""
+    """Compare stream replies, tolerating small differences in named time fields and in the times of pending entries."""
     (kind, value), (other_kind, other) = ours, theirs
     if name in (b"idle", b"seen-time"):
         return kind == other_kind and bool(abs(value - other) <= IDLE_TOLERANCE_MS)
@@ -245,7 +255,7 @@ def same(argv: list[bytes], ours: Seen, theirs: Seen) -> bool:
     if name.startswith(b"GEO") and ours[0] == theirs[0] == "array" and b"COUNT" in map(bytes.upper, argv):
         return len(ours[1]) == len(
             theirs[1]
-        )  # of members at one place Redis takes any; tests/unit/test_geo.py has the others
+        )  # Redis breaks distance ties arbitrarily; tests/unit/test_geo.py covers the rest
     if name == b"DUMP":
         return bool(_dumped(ours) == _dumped(theirs))
     if name in {b"XPENDING", b"XINFO"}:
@@ -253,7 +263,7 @@ def same(argv: list[bytes], ours: Seen, theirs: Seen) -> bool:
     if name in TOLERANCE and ours[0] == theirs[0] == "integer" and min(ours[1], theirs[1]) > 0:
         return bool(abs(ours[1] - theirs[1]) <= TOLERANCE[name])
     if name in CURSOR_AT and (b"0" not in argv[CURSOR_AT[name] :][:1] or b"100000" not in argv):
-        return ours[0] == theirs[0]  # cursors are numbers of our own; only a scan that ends at once is comparable
+        return ours[0] == theirs[0]  # cursors differ from Redis, so only a single-call scan is comparable
     if name in DRAWS and b"1000" not in argv[2:3] and ours[0] == theirs[0] != "error":
         return ours[0] == "bulk" or ours[1] is None or len(ours[1]) == len(theirs[1])
     loosen = unordered if name in DRAWS and len(argv) == 3 else LOOSE.get(name)

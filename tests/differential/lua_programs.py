@@ -1,6 +1,6 @@
-"""Seeded generators of Lua scripts: calls of the library with odd arguments, and small programs.
+"""Seeded generators of Lua scripts: library calls with unusual arguments, and small programs.
 
-Each script returns one string that shows all its results, errors included.
+Each script returns one string that describes all of its results, including errors.
 """
 
 from __future__ import annotations
@@ -276,7 +276,7 @@ SIGNATURES = {
     "redis.pcall": "Cv",
     "redis.acl_check_cmd": "Cs",
 }
-"""What each function expects, as letters of :func:`argument`."""
+"""The argument kinds of each function, as letters for :func:`argument`."""
 _OFTEN = ["string.find", "string.match", "string.gsub", "string.gmatch", "json.decode", "struct.pack", "struct.unpack"]
 
 
@@ -297,7 +297,7 @@ def _pattern(rng: Random) -> str:
 
 
 def argument(rng: Random, letter: str) -> str:
-    """A Lua expression of the kind that ``letter`` names."""
+    """Return a random Lua expression of the kind that ``letter`` denotes."""
     makers: dict[str, Callable[[], str]] = {
         "s": lambda: rng.choice(TEXTS),
         "i": lambda: rng.choice(INTEGERS),
@@ -321,7 +321,9 @@ def argument(rng: Random, letter: str) -> str:
 
 
 def library_call(rng: Random) -> str:
-    """A script that calls one function, in one of the ways that Lua's error messages tell apart."""
+    """Return a script that calls one library function, in one of the call styles that Lua's error messages
+    distinguish.
+    """
     name = rng.choice(_OFTEN if rng.random() < 0.35 else list(SIGNATURES))
     letters = SIGNATURES[name]
     count = len(letters) if rng.random() < 0.6 else rng.randint(0, len(letters) + 1)
@@ -345,7 +347,7 @@ def library_call(rng: Random) -> str:
 
 
 class _Program:
-    """Statements that exercise each instruction that gets a guard, among jumps, loops and closures."""
+    """Generates statements that exercise every instrumented Lua instruction, mixed with jumps, loops and closures."""
 
     def __init__(self, rng: Random) -> None:
         self.rng = rng
@@ -409,7 +411,7 @@ class _Program:
 
 
 def program(rng: Random) -> str:
-    """A script of a few nested statements."""
+    """Return a random script of a few nested statements."""
     maker = _Program(rng)
     blocks = "\n".join(f"log[#log + 1] = all(pcall(function(...)\n{maker.statement(3)}\nend, 5))" for _ in range(3))
     return f"""{SHOW}local a, b, c, i, t, log = 1, 'b', '3', 0, {{}}, {{}}

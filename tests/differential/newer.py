@@ -1,4 +1,4 @@
-"""Traffic for servers after Redis 7.0, and the files that they write of it, kept so that tests need no such server.
+"""Records the RDB and AOF files of servers newer than Redis 7.0, so that the tests do not need those servers.
 
 python -m tests.differential.newer PROGRAM...
 """
@@ -62,7 +62,7 @@ LACKING = (
 
 
 def send(client: redis.Redis, commands: Iterable[list[bytes]]) -> None:
-    """Whatever it answers: a server refuses what it does not know."""
+    """Send commands and ignore errors, since each server rejects the commands that it does not know."""
     pipeline = client.pipeline(transaction=False)
     pipeline.response_callbacks = {}
     for words in commands:
@@ -71,7 +71,9 @@ def send(client: redis.Redis, commands: Iterable[list[bytes]]) -> None:
 
 
 def _is_replicated(words: list[bytes]) -> bool:
-    """Redis does not tell replicas that pending entries were read again; and its LSET takes 2**63 - 1 for -1."""
+    """Return False for commands that Redis replays differently: rereading pending entries is not propagated, and LSET
+    treats 2**63 - 1 as -1.
+    """
     name = words[0].upper()
     if name == b"XREADGROUP":
         return words[-1] == b">" and words[-3].upper() == b"STREAMS"
@@ -79,7 +81,9 @@ def _is_replicated(words: list[bytes]) -> bool:
 
 
 def play(client: redis.Redis, groups: Iterable[Group], seeds: range) -> None:
-    """Rounds of random writes. What each leaves is put aside in database 9, every other time by DUMP and RESTORE."""
+    """Run rounds of random writes. Move each round's keys to database 9, passing every other round through DUMP and
+    RESTORE.
+    """
     writes = {name.encode() for name, one in client.command().items() if "write" in one["flags"]}
     writes = (writes | {b"xgroup", b"eval"}) - {b"flushall", b"swapdb"}
     for group in groups:
@@ -87,7 +91,7 @@ def play(client: redis.Redis, groups: Iterable[Group], seeds: range) -> None:
             drawn = [
                 one for one in group.generate(Random(seed), 70) if one[0].lower() in writes and _is_replicated(one)
             ]
-            send(client, [one for words in drawn for one in ([b"MULTI"], words, [b"EXEC"])])  # so that none waits
+            send(client, [one for words in drawn for one in ([b"MULTI"], words, [b"EXEC"])])  # MULTI keeps them from blocking
             for key in client.keys("*"):
                 aside = b"%b:%d:%b" % (group.name.encode(), seed, key)
                 if seed % 2:
@@ -98,7 +102,7 @@ def play(client: redis.Redis, groups: Iterable[Group], seeds: range) -> None:
 
 
 def promised(contents: Contents) -> Contents:
-    """Without pending entries that were deleted."""
+    """Drop pending entries whose stream entry was deleted, because an import does not preserve them."""
     for kind, value, _ in contents.values():
         if kind == "stream":
             for pending in value[2].values():
@@ -119,7 +123,9 @@ def _write_lacking(client: redis.Redis) -> None:
 
 
 def record(program: str) -> None:
-    """An archive of what can be imported whole, and of what cannot; the latter of a cluster, for its marks of slots."""
+    """Write a zip of one fully importable data set and one with unsupported data. The latter uses cluster mode, to get
+    slot opcodes.
+    """
     files: dict[str, bytes] = {}
     in_cluster = {"cluster_enabled": "yes", "cluster_port": str(free_ports(1)[0])}
     for name, write, settings in (("whole", _write_whole, {}), ("lacking", _write_lacking, in_cluster)):

@@ -1,4 +1,6 @@
-"""Writes RDB files in the forms that only older (or newer) versions of Redis write. A real Redis reads them in the tests."""
+"""Builds RDB files in encodings that only older or newer Redis versions write. The tests also load them into a real
+Redis.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ def as_int(element: bytes) -> int | None:
 
 
 def signed(number: int, sizes: Sequence[int]) -> tuple[int, bytes]:
-    """(place in ``sizes``, bytes) of the narrowest that holds it."""
+    """Encode a number in the narrowest of ``sizes`` that fits. Return that size's index and the bytes."""
     for place, size in enumerate(sizes):
         if -(1 << 8 * size - 1) <= number < 1 << 8 * size - 1:
             return place, number.to_bytes(size, "little", signed=True)
@@ -82,7 +84,7 @@ def listpack(elements: Sequence[bytes]) -> bytes:
 
 
 def back(size: int) -> bytes:
-    """Seven bits a byte, the last byte first when read backwards."""
+    """Encode the trailing length of a listpack entry, at seven bits per byte, to be read backwards."""
     groups = [size & 127]
     while size := size >> 7:
         groups.append(size & 127 | 128)
@@ -114,13 +116,13 @@ def old_double(score: float) -> bytes:
 
 
 def payload(code: int, value: bytes, version: int = 10) -> bytes:
-    """As DUMP answers it."""
+    """Wrap an encoded value as a DUMP payload."""
     body = bytes([code]) + value + version.to_bytes(2, "little")
     return body + int(anycrc.Model("CRC64-REDIS").calc(body)).to_bytes(8, "little")
 
 
 def rdb(version: int, *parts: bytes) -> bytes:
-    """``parts`` between the magic and the end: keys, and what stands between them."""
+    """Build an RDB file from encoded keys and opcodes, adding the header, end marker and checksum."""
     body = b"REDIS%04d" % version + b"".join(parts) + b"\xff"
     if version < 5:
         return body
@@ -134,5 +136,5 @@ def key(name: bytes, code: int, value: bytes, *, expire_s: int | None = None, ex
 
 
 def many(*items: bytes) -> bytes:
-    """A counted row of what is encoded already."""
+    """Concatenate encoded items, prefixed with their count."""
     return length(len(items)) + b"".join(items)

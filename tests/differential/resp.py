@@ -1,7 +1,7 @@
-"""A reader of RESP replies that keeps every difference a client could see.
+"""A RESP reply reader that preserves every distinction visible on the wire.
 
-hiredis turns simple and bulk strings into the same bytes, null arrays and null strings into the same None; here each
-reply is a tuple of its kind and its content. Independent of the code under test on purpose.
+hiredis maps simple and bulk strings to the same bytes, and null arrays and null strings to the same None. Here each
+reply is a tuple of its type and content. The reader is deliberately independent of the code under test.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _CONTAINERS = {b"*": "array", b"%": "map", b"~": "set", b">": "push"}
 
 
 class Connection:
-    """A socket to redis-server: batches of commands in, one :data:`Seen` each out."""
+    """A connection to a RESP server that sends batches of commands and reads one :data:`WireReply` per command."""
 
     def __init__(self, port: int) -> None:
         self._socket = socket.create_connection(("127.0.0.1", port), timeout=30)
@@ -40,12 +40,12 @@ class Connection:
         return read(self._file)
 
     def has_reply(self, within_s: float = 0.0) -> bool:
-        """Whether one has begun to arrive. What is read by :meth:`read` must be all that there was."""
+        """Return whether a reply has started to arrive. This is valid only if :meth:`read` left no buffered data."""
         return bool(select.select([self._socket], [], [], within_s)[0])
 
 
 def read(file: BinaryIO) -> Seen:
-    """The next reply."""
+    """Read the next reply."""
     line = file.readline()
     if not line.endswith(b"\r\n"):
         raise ConnectionResetError(f"the server closed the connection: {line!r}")

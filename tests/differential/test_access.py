@@ -1,4 +1,4 @@
-"""Rules and their judgement, beside Redis'; and that a command touches no key but those by which it is judged."""
+"""ACL rules and decisions match Redis, and a command touches only the keys that ACL checks cover."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-import raftkv.server.commands  # noqa: F401 -- fills the table
+import raftkv.server.commands  # noqa: F401 -- registers the commands
 from raftkv import fast
 from raftkv.access.rights import rights_of
 from raftkv.access.rules import changed, flags_of, line_of, parts_of, users_in
@@ -94,7 +94,7 @@ def test_rules_may_name_every_command_that_redis_has(redis):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_users_may_what_they_may_in_redis(redis, seed):
+def test_acl_decisions_match_redis(redis, seed):
     rng, user, name, verdicts = Random(seed), User(), b"u%d" % seed, []
     for _ in range(80):
         rules = rng.sample(RULES, rng.randint(1, 4)) + rng.sample(WRONG, rng.random() < 0.2)
@@ -124,21 +124,21 @@ def test_users_may_what_they_may_in_redis(redis, seed):
 
 
 def differs(command, argv):
-    """Where we judge otherwise on purpose."""
+    """Return whether raftkv deliberately decides this command differently from Redis."""
     keys = command.keys_of(argv)
     return (
-        command.name == "XREADGROUP"  # it changes its stream
-        or (command.name.startswith("SORT") and looks_at_other_keys(argv))  # Redis refuses that only when it runs
+        command.name == "XREADGROUP"  # it modifies its stream
+        or (command.name.startswith("SORT") and looks_at_other_keys(argv))  # Redis rejects this only at execution time
         or (command.name == "PFMERGE" and len(keys) == 1)  # Redis 7.0 overlooks this key
-        or b"" in keys  # its %R~* leaves out the empty key
+        or b"" in keys  # in Redis, %R~* excludes the empty key
         or command.name
-        in {"XREAD", "BITFIELD", "SORT_RO"}  # wrong words, which the command refuses, are read otherwise
-        or (command.key_finder is not None and len(keys) <= command.name.endswith("STORE"))  # the same
+        in {"XREAD", "BITFIELD", "SORT_RO"}  # keys are extracted differently from invalid arguments
+        or (command.key_finder is not None and len(keys) <= command.name.endswith("STORE"))  # likewise
     )
 
 
 class Noting(Database):
-    """Knows which keys were looked at."""
+    """A database that records which keys were read and written."""
 
     def __init__(self, keyspace):
         super().__init__(keyspace)
@@ -164,7 +164,7 @@ MISLEADING = [
 ]  # fmt: skip
 
 
-def test_commands_touch_only_the_keys_that_they_are_judged_by():
+def test_commands_touch_only_the_keys_that_acl_checks_cover():
     keyspace = Keyspace()
     database = keyspace.databases[0] = Noting(keyspace)
     misleading = [(lookup(argv), argv) for argv in (line.encode().split() for line in MISLEADING)]

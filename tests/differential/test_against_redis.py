@@ -1,6 +1,6 @@
-"""Random commands, the same for raftkv's command functions and for redis-server: every reply must be the same.
+"""Runs the same random commands on raftkv's command handlers and on redis-server, and requires identical replies.
 
-On a difference the message names the seed; ``RAFTKV_DIFFERENTIAL_SEED=N`` runs that one alone.
+A failure message includes the seed. ``RAFTKV_DIFFERENTIAL_SEED=N`` runs only that seed.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def _run(group: Group, port: int, seeds: range, proto: int) -> None:
 
 @pytest.mark.parametrize("proto", [2, 3])
 @pytest.mark.parametrize("group", GROUPS, ids=lambda group: group.name)
-def test_replies_are_those_of_redis(group: Group, port: int, proto: int) -> None:
+def test_replies_match_redis(group: Group, port: int, proto: int) -> None:
     _run(group, port, SEEDS, proto)
 
 
@@ -52,7 +52,7 @@ def _sized(prefix: bytes, count: int) -> list[bytes]:
     return [b"%s%d" % (prefix, number) for number in range(count)]
 
 
-def test_encodings_change_where_redis_changes_them(port: int) -> None:
+def test_encoding_thresholds_match_redis(port: int) -> None:
     commands = [[b"SET", b"k%d" % length, b"x" * length] for length in (0, 20, 44, 45)]
     commands += [
         [b"SET", b"n" + text, text] for text in (b"0", b"-1", b"9223372036854775807", b"9223372036854775808", b"01")
@@ -76,12 +76,12 @@ def test_encodings_change_where_redis_changes_them(port: int) -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("proto", [2, 3])
 @pytest.mark.parametrize("group", GROUPS, ids=lambda group: group.name)
-def test_replies_are_those_of_redis_for_minutes(group: Group, port: int, proto: int) -> None:
+def test_replies_match_redis_soak(group: Group, port: int, proto: int) -> None:
     _run(group, port, SOAK_SEEDS, proto)
 
 
 def test_every_data_command_is_compared() -> None:
-    """A command that no template names would be tested by nobody."""
+    """A command that appears in no template would have no differential coverage."""
     named = {template.split()[0] for group in GROUPS for template in group.templates}
     declared = {one.name for one in TABLE.values() if one.scope == "data" and not one.parent}
     not_in_redis, random = {"MDEL", "CINCR", "CDECR", "CINCRBY", "CGET"}, {"RANDOMKEY"}

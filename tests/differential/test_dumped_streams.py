@@ -26,7 +26,7 @@ def run(machine, *commands):
     return replies
 
 
-def test_there_and_back(tmp_path):
+def test_stream_round_trips_through_redis(tmp_path):
     ours, theirs = StateMachine(), StateMachine()
     run(ours, *(line.encode() for line in MADE))
     (payload,) = run(ours, b"DUMP s")
@@ -37,4 +37,4 @@ def test_there_and_back(tmp_path):
     assert run(theirs, *ASKED) == run(ours, *ASKED)
     copy = StateMachine()
     copy.load([b"".join(theirs.dump())])
-    assert copy.digest()[0] == theirs.digest()[0], "a snapshot does not say that it holds a stream"
+    assert copy.digest()[0] == theirs.digest()[0], "the snapshot version does not reflect the restored stream"

@@ -1,4 +1,4 @@
-"""Random commands: what they say of the keys that they change is what Redis says."""
+"""Keyspace notifications for random commands match those of Redis."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ from tests.integration.wire import Wire
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 LEFT_OUT = frozenset({b"SPOP", b"EVALSHA", b"BITFIELD"})
-"""Draws; runs nothing here; says nothing in Redis when it only makes a string longer."""
+"""Excluded commands: SPOP is random, EVALSHA runs no script here, and Redis emits no event when BITFIELD only extends a
+string.
+"""
 SEEDS = range(6)
 PLAIN_STREAMS = replace(
     STREAMS,
@@ -31,7 +33,7 @@ PLAIN_STREAMS = replace(
         "XGROUP CREATECONSUMER <key> <group> <consumer>", "XGROUP DELCONSUMER <key> <group> <consumer>",
     ),
 )  # fmt: skip
-"""Without what trims, or makes a consumer, on the way: that is not told here."""
+"""Stream commands without implicit trimming or consumer creation, for which raftkv emits no events."""
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +63,7 @@ class Subject:
 
 
 def heard(listener, client):
-    """What Redis has said since the last time."""
+    """Return the events that Redis has published since the last call."""
     client.do(b"PUBLISH", b"end", b"")
     found = []
     while (message := [one[1] for one in listener.read()[1]])[2] != b"end":
@@ -72,7 +74,7 @@ def heard(listener, client):
 @pytest.mark.parametrize(
     "group", [PLAIN_STREAMS if one is STREAMS else one for one in GROUPS], ids=lambda group: group.name
 )
-def test_what_is_said_of_changes_is_what_redis_says(group, port):
+def test_keyspace_events_match_redis(group, port):
     with Wire(port) as client, Wire(port) as listener:
         client.do("CONFIG", "SET", "notify-keyspace-events", "EA")
         listener.do("PSUBSCRIBE", "*")

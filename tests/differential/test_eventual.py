@@ -1,4 +1,4 @@
-"""An eventual database with one writer at a time answers as Redis does, and so does the node that only hears of it."""
+"""With one writer at a time, an eventual database replies like Redis, both on the written node and on a peer."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="re
 
 @pytest.fixture(scope="module")
 def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, int, int]]:
-    """Of Redis, of a node that is written to, and of another."""
+    """Yield the ports of Redis, of the node that receives writes, and of its peer."""
     cluster = Cluster(free_layout(2, tmp_path_factory.mktemp("nodes")), eventual="1", eventual_strict="no")
     try:
         cluster.start_all()
@@ -73,11 +73,11 @@ def _run(group: Group, ports: tuple[int, int, int], seeds: range, proto: int) ->
 
 @pytest.mark.parametrize("proto", [2, 3])
 @pytest.mark.parametrize("group", COMPARED, ids=lambda group: group.name)
-def test_replies_are_those_of_redis(group: Group, ports: tuple[int, int, int], proto: int) -> None:
+def test_replies_match_redis(group: Group, ports: tuple[int, int, int], proto: int) -> None:
     _run(group, ports, SEEDS, proto)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("group", COMPARED, ids=lambda group: group.name)
-def test_replies_are_those_of_redis_for_minutes(group: Group, ports: tuple[int, int, int]) -> None:
+def test_replies_match_redis_soak(group: Group, ports: tuple[int, int, int]) -> None:
     _run(group, ports, SOAK_SEEDS, 3)

@@ -1,6 +1,6 @@
-"""Files that a real Redis wrote, imported; and a snapshot's commands, taken by a real Redis. Every key is compared.
+"""Imports files written by a real Redis, and loads a snapshot's commands into a real Redis.
 
-What is compared is type, value and expiry of each key, as Redis itself tells them over its port.
+The type, value and expiry time of every key are compared with what Redis reports.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from tests.ports import free_ports
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 
 Contents = dict[tuple[int, bytes], tuple[str, Any, int]]
-"""(database, key) to type, value and expiry in ms (-1: none)."""
+"""Maps (database, key) to the type, value and expiry time in ms (-1 for none)."""
 DATABASES = (0, 3, 15)
 INTEGERS = [
     0,
@@ -84,7 +84,7 @@ def running(folder: Path, program: str = "redis-server", **settings: str) -> Ite
 
 
 def random_commands(rng: Random, now_ms: int) -> Iterator[tuple[int, list[bytes]]]:
-    """Keys of all types and sizes, small ones in Redis' compact forms and large ones not."""
+    """Yield commands that create keys of all types and sizes, covering both compact and regular Redis encodings."""
 
     def word() -> bytes:
         return rng.choice([
@@ -129,7 +129,7 @@ def contents_of_redis(client: redis.Redis) -> Contents:
         one = redis.Redis(port=client.connection_pool.connection_kwargs["port"], db=database)
         for key in one.scan_iter(count=1000):
             kind = one.type(key).decode()
-            if kind != "none":  # it has expired since
+            if kind != "none":  # expired since the scan
                 found[database, key] = kind, value_in_redis(one, key, kind), one.pexpiretime(key)
         one.close()
     return found
@@ -191,7 +191,9 @@ def contents_of(keyspace: Keyspace) -> Contents:
 
 
 def imported(events: Iterable[Event], now_ms: int) -> tuple[StateMachine, list[Skipped | Truncated]]:
-    """A state machine after all of it; no command may fail."""
+    """Apply all import events to a new state machine, asserting that no command fails. Also return the
+    skipped items.
+    """
     machine, rest, loaded = StateMachine(), [], Loaded(now_ms)
     for event in events:
         if isinstance(event, Skipped | Truncated):
@@ -232,7 +234,7 @@ def differences(ours: Contents, theirs: Contents) -> str:
         (5, {"maxmemory": "1gb", "maxmemory_policy": "allkeys-lru"}),
     ],
 )
-def test_an_rdb_gives_the_same_keys(tmp_path: Path, seed: int, settings: dict[str, str]) -> None:
+def test_rdb_import_matches_redis(tmp_path: Path, seed: int, settings: dict[str, str]) -> None:
     now_ms = time.time_ns() // 1_000_000
     with running(tmp_path, **settings) as client:
         fill(client, random_commands(Random(seed), now_ms))
@@ -247,7 +249,7 @@ def test_an_rdb_gives_the_same_keys(tmp_path: Path, seed: int, settings: dict[st
     assert source.read_bytes == source.total_bytes
 
 
-def test_databases_are_chosen_and_moved(tmp_path: Path) -> None:
+def test_databases_can_be_selected_and_remapped(tmp_path: Path) -> None:
     with running(tmp_path, databases="40") as client:
         for number in (0, 3, 17, 39):
             client.execute_command("SELECT", number)
@@ -260,7 +262,7 @@ def test_databases_are_chosen_and_moved(tmp_path: Path) -> None:
     assert found == [(0, [b"0"]), (3, [b"17"])]
 
 
-def test_a_large_container_comes_in_pieces(tmp_path: Path) -> None:
+def test_large_container_is_read_in_pieces(tmp_path: Path) -> None:
     with running(tmp_path) as client:
         client.zadd("z", {b"member %d" % one: one for one in range(20_000)})
         client.rpush("l", *(b"x" * 1000 for _ in range(5000)))
@@ -291,7 +293,7 @@ def append(client: redis.Redis, rng: Random, now_ms: int) -> None:
 
 
 @pytest.mark.parametrize("preamble", ["yes", "no"])
-def test_append_only_files_give_the_same_keys(tmp_path: Path, preamble: str) -> None:
+def test_aof_import_matches_redis(tmp_path: Path, preamble: str) -> None:
     now_ms = time.time_ns() // 1_000_000
     settings = {"appendonly": "yes", "aof_use_rdb_preamble": preamble, "aof_timestamp_enabled": "yes"}
     with running(tmp_path, **settings) as client:
@@ -312,7 +314,7 @@ def test_append_only_files_give_the_same_keys(tmp_path: Path, preamble: str) -> 
     assert not rest
     assert whole.replays
     assert not differences(contents_of(machine.keyspace), theirs)
-    # What Redis before 7 wrote with a preamble: one file, an RDB and the commands behind it.
+    # The format before Redis 7: a single file with an RDB preamble followed by commands.
     single = tmp_path / "single.aof"
     single.write_bytes(b"".join(one.read_bytes() for one in whole.paths))
     machine, rest = imported(Import.of(single), now_ms)
@@ -320,7 +322,7 @@ def test_append_only_files_give_the_same_keys(tmp_path: Path, preamble: str) -> 
 
 
 def write_incremental(folder: Path, commands_: Iterable[list[bytes]]) -> None:
-    """An append-only file without a base, as Redis keeps it."""
+    """Write a multi-part AOF directory that has an incremental file but no base file."""
     folder = folder / "appendonlydir"
     folder.mkdir()
     (folder / "appendonly.aof.1.incr.aof").write_bytes(encode_commands(list(commands_)))
@@ -329,24 +331,24 @@ def write_incremental(folder: Path, commands_: Iterable[list[bytes]]) -> None:
 
 PAST, LATER = b"1600000000000", b"4102444800000"
 LIVES: dict[str, list[str]] = {
-    "moved on": ["SET k v PXAT past", "PEXPIREAT k later"],
-    "taken away": ["RPUSH k a b", "PEXPIREAT k past", "RPUSH k c", "PERSIST k"],
-    "over, and changed": ["SET k 41 PXAT past", "INCR k"],
-    "over, and renamed": ["SET k v PXAT past", "RENAME k other", "PERSIST other"],
-    "over, and copied": ["SADD k a b", "PEXPIREAT k past", "SUNIONSTORE other k", "HSET h f v"],
-    "of the time of loading": ["SET k v", "EXPIRE k 1000", "SET other v EX 1000", "SETEX third 1000 v"],
+    "ttl extended": ["SET k v PXAT past", "PEXPIREAT k later"],
+    "ttl removed": ["RPUSH k a b", "PEXPIREAT k past", "RPUSH k c", "PERSIST k"],
+    "expired then changed": ["SET k 41 PXAT past", "INCR k"],
+    "expired then renamed": ["SET k v PXAT past", "RENAME k other", "PERSIST other"],
+    "expired then copied": ["SADD k a b", "PEXPIREAT k past", "SUNIONSTORE other k", "HSET h f v"],
+    "ttl relative to load time": ["SET k v", "EXPIRE k 1000", "SET other v EX 1000", "SETEX third 1000 v"],
     "a condition": ["SET k v PXAT past", "SET k w NX", "SET k x XX KEEPTTL", "PEXPIREAT k later GT"],
     "a command that fails": ["SET k v", "LPUSH k a", "SET other v"],
     "scripts": ["SET k v", "SCRIPT LOAD return~1", "SCRIPT FLUSH", "SET other v"],
     "several databases": ["SET k v PXAT past", "SELECT 3", "SET k w", "SWAPDB 0 3", "MOVE k 5", "PEXPIREAT k later"],
-    "elements counted": [
+    "hyperloglogs and bitmaps": [
         "PFADD k a b c",
         "PFADD other c d",
         "PFMERGE k other",
         "SETBIT b 77 1",
         "BITFIELD b INCRBY u8 #2 200",
     ],
-    "places": [
+    "geospatial": [
         "GEOADD k 13.361389 38.115556 Palermo 15.087269 37.502669 Catania",
         "SORT k BY none STORE names",
         "GEOSEARCHSTORE near k FROMMEMBER Palermo BYRADIUS 200 km STOREDIST",
@@ -357,7 +359,7 @@ LIVES: dict[str, list[str]] = {
 
 
 @pytest.mark.parametrize("lives", LIVES)
-def test_commands_mean_what_they_mean_to_redis_when_it_loads_them(tmp_path: Path, lives: str) -> None:
+def test_aof_commands_replay_as_in_redis(tmp_path: Path, lives: str) -> None:
     times = {b"past": PAST, b"later": LATER}
     lines = [
         [times.get(word, word).replace(b"~", b" ") for word in line.encode().split()]
@@ -370,7 +372,7 @@ def test_commands_mean_what_they_mean_to_redis_when_it_loads_them(tmp_path: Path
         theirs = contents_of_redis(client)
     ours = contents_of(machine.keyspace)
     for at, (kind, value, expire_at_ms) in theirs.items():
-        if at in ours and 0 < abs(ours[at][2] - expire_at_ms) < 20_000:  # lives that begin when it is loaded
+        if at in ours and 0 < abs(ours[at][2] - expire_at_ms) < 20_000:  # TTLs relative to load time
             ours[at] = kind, value, expire_at_ms
     assert not rest
     assert not differences(ours, theirs)
@@ -383,12 +385,12 @@ HISTORY = (
     "ZADD <z> 1 <v> 2 <v>", "ZPOPMIN <z>", "ZUNIONSTORE <z> 2 <z> <s>", "RENAME <any> <any>", "COPY <any> <any> REPLACE",
     "MOVE <any> 3", "SWAPDB 0 3", "SELECT 3", "SELECT 0", "INCRBYFLOAT <n> 0.25",
 )  # fmt: skip
-"""What a history is made of; lives last for milliseconds, so that they end in the middle of it."""
+"""Templates for a random history. TTLs are a few milliseconds, so keys expire partway through it."""
 SCRIPT = "redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]); redis.call('INCR', KEYS[2]); return redis.call('PTTL', KEYS[1])"
 
 
 def live_through(client: redis.Redis, rng: Random) -> None:
-    """Random commands, some in transactions and scripts; many fail, as in life."""
+    """Run random commands, some in transactions and scripts. Many of them fail, as in real traffic."""
     names = {letter: [b"%s%d" % (letter.encode(), number) for number in range(4)] for letter in "knlshz"}
     names["any"] = [key for keys in names.values() for key in keys]
 
@@ -416,8 +418,8 @@ def live_through(client: redis.Redis, rng: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_life_of_a_redis_comes_to_what_redis_makes_of_it(tmp_path: Path, seed: int) -> None:
-    """Its append-only files, with an RDB in front or without, loaded when many of its keys have expired."""
+def test_random_aof_history_imports_as_redis_loads_it(tmp_path: Path, seed: int) -> None:
+    """Import the append-only files, with or without an RDB preamble, after many of their keys have expired."""
     rng = Random(seed)
     settings = {"appendonly": "yes", "aof_use_rdb_preamble": rng.choice(("yes", "no")), "aof_timestamp_enabled": "yes"}
     with running(tmp_path, **settings) as client:
@@ -435,7 +437,7 @@ def test_a_life_of_a_redis_comes_to_what_redis_makes_of_it(tmp_path: Path, seed:
     assert not differences(ours, {at: one for at, one in theirs.items() if one[2] < 0 or one[2] > now_ms + 5000})
 
 
-def test_a_torn_end_is_left_out_as_redis_does(tmp_path: Path) -> None:
+def test_torn_aof_tail_is_dropped_as_in_redis(tmp_path: Path) -> None:
     with running(tmp_path, appendonly="yes") as client:
         client.set("a", 1)
         with client.pipeline(transaction=True) as pipeline:
@@ -456,8 +458,8 @@ def test_a_torn_end_is_left_out_as_redis_does(tmp_path: Path) -> None:
             assert set(client.scan_iter()) == {key for _, key in contents_of(machine.keyspace)}
 
 
-def test_what_follows_the_end_of_an_rdb_is_not_looked_at(tmp_path: Path) -> None:
-    """As Redis does. redis-cli --rdb - writes the mark of its connection there."""
+def test_bytes_after_the_end_of_an_rdb_are_ignored(tmp_path: Path) -> None:
+    """Redis ignores them too. ``redis-cli --rdb -`` writes its end-of-transfer marker there."""
     with running(tmp_path) as client:
         client.set("k", "v")
         client.save()
@@ -468,7 +470,7 @@ def test_what_follows_the_end_of_an_rdb_is_not_looked_at(tmp_path: Path) -> None
     assert contents_of(machine.keyspace) == {(0, b"k"): ("string", b"v", -1)}
 
 
-def test_functions_of_the_release_candidates_are_named(tmp_path: Path) -> None:
+def test_release_candidate_functions_are_reported_as_skipped(tmp_path: Path) -> None:
     o = old_rdb
     parts = [o.string(b"mylib"), o.string(b"LUA"), o.length(1), o.string(b"what it is for"), o.string(b"return 1")]
     (tmp_path / "dump.rdb").write_bytes(o.rdb(10, b"\xf6" + b"".join(parts), o.key(b"k", 0, o.string(b"v"))))
@@ -477,7 +479,7 @@ def test_functions_of_the_release_candidates_are_named(tmp_path: Path) -> None:
     assert contents_of(machine.keyspace) == {(0, b"k"): ("string", b"v", -1)}
 
 
-def test_functions_come_with_the_keys(tmp_path: Path) -> None:
+def test_functions_are_imported_with_the_keys(tmp_path: Path) -> None:
     library = "#!lua name=mylib\nredis.register_function('f', function() return 1 end)"
     with running(tmp_path) as client:
         client.function_load(library)
@@ -536,7 +538,7 @@ def old_file(version: int) -> bytes:
 
 
 @pytest.mark.parametrize("version", [1, 4, 5, 6, 7, 8, 9, 10])
-def test_files_of_older_versions_give_what_redis_reads_of_them(tmp_path: Path, version: int) -> None:
+def test_old_rdb_versions_import_as_redis_loads_them(tmp_path: Path, version: int) -> None:
     (tmp_path / "dump.rdb").write_bytes(old_file(version))
     with running(tmp_path) as client:
         theirs = contents_of_redis(client)
@@ -546,7 +548,7 @@ def test_files_of_older_versions_give_what_redis_reads_of_them(tmp_path: Path, v
     assert not differences(contents_of(machine.keyspace), theirs)
 
 
-def test_the_sets_of_redis_72_are_read(tmp_path: Path) -> None:
+def test_redis_72_listpack_sets_are_read(tmp_path: Path) -> None:
     o = old_rdb
     (tmp_path / "dump.rdb").write_bytes(o.rdb(11, o.key(b"s", 20, o.string(o.listpack([b"a", b"-7", b"x" * 200])))))
     machine, _ = imported(Import.of(tmp_path / "dump.rdb"), 1)
@@ -559,7 +561,7 @@ def test_the_sets_of_redis_72_are_read(tmp_path: Path) -> None:
         list(Import.of(tmp_path / "dump.rdb"))
 
 
-def test_redis_takes_the_commands_of_a_snapshot(tmp_path: Path) -> None:
+def test_redis_loads_the_commands_of_a_snapshot(tmp_path: Path) -> None:
     now_ms = time.time_ns() // 1_000_000
     machine = StateMachine()
     for index, (database, words) in enumerate(random_commands(Random(11), now_ms), 1):

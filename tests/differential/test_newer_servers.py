@@ -1,4 +1,6 @@
-"""Files of Redis 7.4 to 8.8 and Valkey 9 (see newer.py), compared with what those servers said that they held."""
+"""Imports files recorded from Redis 7.4 to 8.8 and Valkey 9 (see newer.py), and compares them with those servers'
+contents.
+"""
 
 from __future__ import annotations
 
@@ -56,11 +58,11 @@ def check(loaded, server):
 
 @servers
 @forms
-def test_all_that_raftkv_has_comes_whole(server, form):
+def test_supported_data_is_imported_completely(server, form):
     check(load(file(server, f"whole.{form}"))[0], server)
 
 
-def test_a_cluster_that_follows_is_sent_only_commands_that_it_has():
+def test_mirroring_sends_only_supported_commands():
     mirror, cluster = Mirror(None, NOW_MS), Loaded(NOW_MS)
     cluster.take(Library(LIBRARY))
     for event in Import(stream=io.BytesIO(file("redis-8.8.0", "whole.aof"))):
@@ -77,7 +79,7 @@ def test_a_cluster_that_follows_is_sent_only_commands_that_it_has():
 
 @servers
 @forms
-def test_the_rest_is_refused_or_named(server, form):
+def test_unsupported_data_is_rejected_or_reported(server, form):
     content = file(server, f"lacking.{form}")
     with pytest.raises(UnsupportedError, match=f"({'|'.join(LEFT_OUT[server])}).*--skip-unsupported"):
         load(content)
@@ -95,8 +97,8 @@ def test_the_rest_is_refused_or_named(server, form):
     assert found["large"] == found["large-restored"] == {b"a": b"1", b"b": b"x" * 70}
 
 
-def test_of_modules_only_what_holds_something_is_named():
-    """Redis 8.8.0 wrote it with a module made for this: two types that save 0 and 1, and metadata on one key."""
+def test_only_non_empty_module_data_is_reported():
+    """The file comes from Redis 8.8.0 with a test module: two types that save 0 and 1, and metadata on one key."""
     loaded, skipped = load((FILES / "modules.rdb").read_bytes(), skip_unsupported=True)
     assert set(skipped) == {Skipped("module data", "holds-one"), Skipped("key metadata of a module", "marked")}
     assert contents_of(loaded.keyspace) == {
@@ -106,7 +108,7 @@ def test_of_modules_only_what_holds_something_is_named():
 
 
 @servers
-def test_restore_on_a_node_refuses_what_it_always_has(server):
+def test_restore_still_rejects_newer_payloads(server):
     dumped = {one[1]: one[3] for one in RequestParser().feed(file(server, "lacking.aof")) if one[0] == b"RESTORE"}
     with pytest.raises(CommandError, match="payload version"):
         Loaded(0).run(0, [b"RESTORE", b"k", b"0", dumped[b"last-restored"]], 0)
@@ -115,14 +117,14 @@ def test_restore_on_a_node_refuses_what_it_always_has(server):
             Loaded(0).run(0, [b"RESTORE", b"k", b"0", payloads.backdated(dumped[f"{name}-restored".encode()])], 0)
 
 
-def test_a_valkey_that_has_only_a_part_of_some_slots_is_refused():
+def test_valkey_file_with_a_slot_migration_is_rejected():
     with pytest.raises(ImportedFileError, match="slots are being moved"):
         load(b"VALKEY080\xf3", skip_unsupported=True)
 
 
-def test_damage_at_any_byte_is_told():
+def test_corruption_at_any_byte_is_detected():
     content = file("redis-8.8.0", "lacking.rdb")
-    for at, byte in enumerate(content[9:], 9):  # after the version: 14 would become 4, which has no checksum
+    for at, byte in enumerate(content[9:], 9):  # skip the version: 14 would become 4, which has no checksum
         with pytest.raises(ImportedFileError):
             list(Import(stream=io.BytesIO(content[:at] + bytes([byte ^ 1]) + content[at + 1 :]), skip_unsupported=True))
 

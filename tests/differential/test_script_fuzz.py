@@ -1,4 +1,6 @@
-"""Generated scripts answer as on redis-server, and alike on replicas with different pasts."""
+"""Generated scripts give the same replies as on redis-server, and the same replies on replicas with different
+histories.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,9 @@ def oracle(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Connection]:
 
 
 def other_replica(monkeypatch: pytest.MonkeyPatch) -> Replica:
-    """A replica with a past, which matches all patterns in Lua where the first leaves short texts to C."""
+    """Return a replica that has already run a script and that does all pattern matching in Lua, even for
+    short strings.
+    """
     source = engine._source
     with monkeypatch.context() as patch:
         patch.setattr(engine, "_source", lambda name: source(name).replace(b"PATTERN_MAX = 200", b"PATTERN_MAX = -1"))
@@ -37,13 +41,13 @@ def other_replica(monkeypatch: pytest.MonkeyPatch) -> Replica:
 
 
 def compare(oracle: Connection, other: Replica, generate: Callable[[Random], str], seeds: range) -> None:
-    """``other`` runs the scripts in the opposite order."""
+    """Compare generated scripts with Redis on a fresh replica, and on ``other`` in reverse order."""
     scripts = [generate(Random(seed)) for seed in seeds]
     expected = oracle.ask([[b"EVAL", script.encode(), b"0"] for script in scripts])
     rows = list(zip(seeds, scripts, expected, strict=True))
     for replica, order in ((Replica(LATEST), rows), (other, rows[::-1])):
         for seed, script, wanted in order:
-            assert wanted[0] == "bulk", f"{generate.__name__}({seed}) is no valid script: {wanted}"
+            assert wanted[0] == "bulk", f"{generate.__name__}({seed}) is not a valid script: {wanted}"
             assert see(replica.eval(script), 2) == wanted, f"{generate.__name__}({seed}):\n{script.removeprefix(SHOW)}"
 
 

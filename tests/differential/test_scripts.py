@@ -1,4 +1,4 @@
-"""Scripts answer as they do in redis-server, errors included: the language, its libraries, commands, and what people use."""
+"""Script replies and errors match redis-server, for the language, its libraries, commands and real-world scripts."""
 
 from __future__ import annotations
 
@@ -86,25 +86,25 @@ def encoded(rows: list[list[str | bytes]]) -> list[list[bytes]]:
 
 @pytest.mark.parametrize("proto", [2, 3])
 @pytest.mark.parametrize("name", ["language", "libraries", "commands"])
-def test_lines_answer_as_in_redis(port: int, proto: int, name: str) -> None:
+def test_one_line_scripts_match_redis(port: int, proto: int, name: str) -> None:
     lines = (LUA / f"{name}.txt").read_bytes().splitlines()
     assert len(lines) > 50
     compare(port, proto, [[b"EVAL", line, b"2", b"k1", b"k2", b"v1", b"v2"] for line in lines])
 
 
 @pytest.mark.parametrize("proto", [2, 3])
-def test_scripts_are_called_and_refused_as_in_redis(port: int, proto: int) -> None:
+def test_script_invocation_and_errors_match_redis(port: int, proto: int) -> None:
     compare(port, proto, encoded(CALLS))
 
 
 @pytest.mark.parametrize("proto", [2, 3])
-def test_functions_are_those_of_redis(port: int, proto: int) -> None:
+def test_functions_match_redis(port: int, proto: int) -> None:
     compare(port, proto, encoded(CONVERSATION))
 
 
 @pytest.mark.parametrize("proto", [2, 3])
-def test_what_applications_send(port: int, proto: int) -> None:
-    """Locks, limiters, queues: each file is a script; its first lines say how it is called, time after time."""
+def test_application_scripts_match_redis(port: int, proto: int) -> None:
+    """Each file is a lock, rate limiter or queue script. Its ``-- call`` lines list the calls to make."""
     commands = []
     for path in sorted(LUA.glob("*.lua")):
         text = path.read_bytes()
@@ -114,7 +114,7 @@ def test_what_applications_send(port: int, proto: int) -> None:
     compare(port, proto, commands)
 
 
-def test_redis_and_we_restore_each_others_functions(port: int) -> None:
+def test_function_dumps_are_interchangeable_with_redis(port: int) -> None:
     connection, subject = Connection(port), Subject(2)
     connection.ask([[b"FUNCTION", b"FLUSH"], [b"FUNCTION", b"LOAD", LIBRARY]])
     [(_, dumped)] = connection.ask([[b"FUNCTION", b"DUMP"]])

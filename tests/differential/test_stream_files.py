@@ -1,4 +1,4 @@
-"""Streams in RDB files: those of a real Redis as we read them, and ours as it reads them."""
+"""Streams in RDB files: raftkv reads those written by a real Redis, and Redis reads those written by raftkv."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def plain(seen: Seen) -> Any:
 
 
 def contents(described: Any, *, deleted: bool) -> Any:
-    """What XINFO STREAM FULL tells, without how it is stored; pending entries that are ``deleted`` are in no command file."""
+    """Strip storage details from an XINFO STREAM FULL reply. Keep pending entries of deleted IDs only if ``deleted`` is
+    set.
+    """
     if not isinstance(described, dict):
         return described
     there = {entry[0] for entry in described["entries"]}
@@ -84,7 +86,7 @@ def test_streams_of_redis_are_imported(tmp_path: Path, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_redis_takes_our_streams(tmp_path: Path, seed: int) -> None:
+def test_redis_loads_our_streams(tmp_path: Path, seed: int) -> None:
     subject = Subject(3)
     for argv in STREAMS.generate(Random(f"files/{seed}"), 600):
         subject.run(argv)
@@ -100,7 +102,7 @@ def test_redis_takes_our_streams(tmp_path: Path, seed: int) -> None:
 
 
 def written(code: int) -> bytes:
-    """One stream with a group, as versions before 7.0 (15), 7.0 (19) and 7.2 (21) have it."""
+    """Encode a stream with one group in the RDB type of Redis before 7.0 (15), 7.0 (19) or 7.2 (21)."""
     new, active = code > 15, code > 19
     node = [
         b"2",
@@ -138,7 +140,7 @@ def written(code: int) -> bytes:
 
 
 @pytest.mark.parametrize("code", [15, 19, 21])
-def test_every_form_of_a_stream_is_read(tmp_path: Path, code: int) -> None:
+def test_every_stream_rdb_type_is_read(tmp_path: Path, code: int) -> None:
     (tmp_path / "dump.rdb").write_bytes(o.rdb(11 if code == 21 else 10, o.key(b"s", code, written(code))))
     machine, _ = imported(Import.of(tmp_path / "dump.rdb"), now_ms())
     found = ours(machine.keyspace, b"s", deleted=True)

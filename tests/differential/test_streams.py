@@ -1,4 +1,4 @@
-"""Streams where random commands do not get: nodes that are full, ids that come from a clock, counters that are compared."""
+"""Stream cases that random commands do not reach: full nodes, clock-generated IDs and counters."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.differential.resp import Connection
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 
 LATER = b"9999999999999"
-"""Later than any clock: the next id is only one higher."""
+"""A timestamp far in the future, so that generated IDs only increment the sequence number."""
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +25,7 @@ def connection(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Connection]
         made.close()
 
 
-def test_ids_go_on_when_the_clock_is_behind(connection: Connection) -> None:
+def test_ids_keep_increasing_when_the_clock_is_behind(connection: Connection) -> None:
     rows = [b"XADD s " + LATER + b"-5 f v", b"XADD s * f v", b"XADD s " + LATER + b"-* f v", b"XADD s * f v"]
     rows += [
         b"XSETID s " + LATER + b"-18446744073709551615", b"XADD s * f v", b"XADD s " + LATER + b"-* f v",
@@ -35,8 +35,8 @@ def test_ids_go_on_when_the_clock_is_behind(connection: Connection) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_about_removes_what_redis_removes(connection: Connection, seed: int) -> None:
-    """Whole nodes: so entries must fill them as there, whatever is in them, deleted ones included."""
+def test_approximate_trimming_matches_redis(connection: Connection, seed: int) -> None:
+    """Trimming removes whole nodes, so node boundaries must match Redis for any content, including deleted entries."""
     rng = Random(seed)
     commands = [[b"XGROUP", b"CREATE", b"s", b"g", b"0", b"MKSTREAM"]]
     names = [b"f", b"a longer name", b"17"]

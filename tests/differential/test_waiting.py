@@ -1,4 +1,4 @@
-"""Several clients that wait for each other's elements: who gets what, and when, is as with a real Redis."""
+"""With several clients in blocking commands, the same clients get the same elements at the same step as in Redis."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="re
 
 @dataclass
 class Ours:
-    """A state machine, and entries as a node makes them of what clients say."""
+    """A state machine driven by the log entries that a node would propose for its clients' commands."""
 
     proto: int
     machine: StateMachine = field(default_factory=StateMachine)
@@ -89,7 +89,7 @@ class Ours:
         entry = header(1) + encode_group(group)
         loaded.apply(self.machine.index + 1, entry)
         results = self.machine.apply(self.machine.index + 1, entry)
-        assert b"".join(loaded.dump()) == b"".join(self.machine.dump()), "a snapshot forgets who waits"
+        assert b"".join(loaded.dump()) == b"".join(self.machine.dump()), "a snapshot loses blocked clients"
         assert loaded.waiting.sum == self.machine.waiting.sum
         return results
 
@@ -101,7 +101,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 
 @pytest.mark.parametrize("proto", [2, 3])
-def test_the_same_clients_get_the_same_elements(port: int, proto: int) -> None:
+def test_blocked_clients_are_served_as_in_redis(port: int, proto: int) -> None:
     chosen = os.environ.get("RAFTKV_DIFFERENTIAL_SEED")
     for seed in [int(chosen)] if chosen else SEEDS:
         compare(port, Ours(proto), seed, proto)
@@ -109,6 +109,6 @@ def test_the_same_clients_get_the_same_elements(port: int, proto: int) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("proto", [2, 3])
-def test_the_same_clients_get_the_same_elements_for_minutes(port: int, proto: int) -> None:
+def test_blocked_clients_are_served_as_in_redis_soak(port: int, proto: int) -> None:
     for seed in SOAK_SEEDS:
         compare(port, Ours(proto), seed, proto)

@@ -1,4 +1,6 @@
-"""Clients that wait for each other's elements: what they say, and who is answered then at a real Redis."""
+"""Generates blocking-command scenarios for several clients, and compares which clients get replies with a
+real Redis.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +15,18 @@ STEPS: Final = 120
 
 
 class Side(Protocol):
-    """A server with clients."""
+    """The server under test, with its clients."""
 
     def step(self, client: int, commands: list[list[bytes]], expected: AbstractSet[int]) -> dict[int, list[Seen]]:
-        """Let a client that does not wait say this; who was answered now, and what.
+        """Send commands from a client that is not blocked. Return the replies that arrived as a result, by client.
 
-        ``expected`` are those whom Redis has answered. CLIENT UNBLOCK names a client by its place.
+        ``expected`` holds the clients to which Redis replied. CLIENT UNBLOCK identifies a client by its index.
         """
         ...
 
 
 class Redis:
-    """The real one. An observer sees who waits."""
+    """The reference side: a real Redis, with an extra connection that observes which clients are blocked."""
 
     def __init__(self, port: int, proto: int) -> None:
         self._observer = Connection(port)
@@ -108,7 +110,7 @@ def _commands(rng: Random, waits, writes, looks) -> list[list[bytes]]:
 
 
 def compare(port: int, ours: Side, seed: int, proto: int) -> None:
-    """Let clients of the Redis at ``port`` and ours say the same."""
+    """Run the same random scenario on the Redis at ``port`` and on ``ours``, asserting equal replies at each step."""
     rng, told = Random(f"waiting/{seed}"), []
     redis = Redis(port, proto)
     waiting: set[int] = set()

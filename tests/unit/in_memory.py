@@ -1,4 +1,4 @@
-"""Bytes that are read as a file: what a decoder is given without a disk, whole or damaged."""
+"""An in-memory file for decoder tests, and a helper that corrupts bytes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ from hypothesis import strategies as st
 
 
 def damaged(data, good, at):
-    """``good`` with one bit turned, cut, overwritten or grown at a place that ``at`` draws; by chance it is what it was."""
+    """Return ``good`` with a bit flipped, or truncated, spliced or extended, at an offset drawn from ``at``. The result
+    may equal ``good``.
+    """
     bad, place = bytearray(good), data.draw(at)
     how = data.draw(st.sampled_from(["flip", "cut", "splice", "grow"]))
     if how == "flip":

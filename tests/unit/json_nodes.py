@@ -1,4 +1,6 @@
-"""A state machine that is given commands as a leader would log them, and JSON values to give it."""
+"""Helpers for JSON tests: a state machine that applies commands as log entries, and Hypothesis strategies for JSON
+values.
+"""
 
 from __future__ import annotations
 
@@ -36,17 +38,17 @@ class Node:
         self.machine = StateMachine()
 
     def apply(self, *commands, kind=PLAIN, version=LATEST):
-        """One entry, a millisecond after the last."""
+        """Apply the commands as one log entry, a millisecond after the previous entry."""
         argvs, index = list(map(words_of, commands)), self.machine.index + 1
         group = encode_group(Group(kind, 0, len(argvs), encode_commands(argvs)))
         return self.machine.apply(index, header(index, version) + group)[0]
 
     def __call__(self, *words):
-        """A line, or its words."""
+        """Apply one command, given as a single line or as separate arguments."""
         return self.apply(words[0] if len(words) == 1 else words)[0]
 
     def store(self, key, value, *, tree=False) -> None:
-        """A document that was long once stays a tree."""
+        """Store a document. With ``tree``, start from a long document so that even a short value is held as a tree."""
         if tree:
             self("JSON.SET", key, "$", json.dumps("x" * 2000))
             document = self.document(key)

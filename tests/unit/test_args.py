@@ -30,13 +30,13 @@ def test_every_64_bit_integer_is_read(value: int) -> None:
     "raw",
     [b"", b"-", b"+1", b" 1", b"1 ", b"01", b"-0", b"1.0", b"1e3", b"0x1", b"1_000", b"9223372036854775808", b"9" * 5000, b"1\n", b"\xd9\xa1"],
 )  # fmt: skip
-def test_what_is_no_integer_to_redis_is_none_here(raw: bytes) -> None:
+def test_integers_that_redis_rejects_are_rejected(raw: bytes) -> None:
     assert not is_canonical_int(raw)
     with pytest.raises(CommandError, match="value is not an integer or out of range"):
         parse_int(raw)
 
 
-def test_a_range_and_a_text_may_be_given() -> None:
+def test_parse_int_takes_a_range_and_a_message() -> None:
     assert parse_int(b"5", low=5, high=5) == 5
     with pytest.raises(CommandError, match="too big"):
         parse_int(b"6", "too big", high=5)
@@ -49,7 +49,7 @@ def test_a_range_and_a_text_may_be_given() -> None:
         (b"-Infinity", -math.inf), (b"0x10", 16.0), (b"0x1p-2", 0.25), (b"0e-999", 0.0), (b"5e-324", 5e-324),
     ],
 )  # fmt: skip
-def test_floats_are_those_of_c(raw: bytes, value: float) -> None:
+def test_floats_parse_as_in_c(raw: bytes, value: float) -> None:
     assert parse_float(raw) == value
 
 
@@ -73,13 +73,13 @@ def test_floats_are_those_of_c(raw: bytes, value: float) -> None:
         b"0x1p-99999",
     ],
 )
-def test_what_is_no_float_to_redis_is_none_here(raw: bytes) -> None:
+def test_floats_that_redis_rejects_are_rejected(raw: bytes) -> None:
     with pytest.raises(CommandError, match="value is not a valid float"):
         parse_float(raw)
 
 
 @given(st.floats(allow_nan=False))
-def test_a_printed_float_is_the_float(value: float) -> None:
+def test_formatted_floats_round_trip(value: float) -> None:
     assert parse_float(format_float(value)) == value
 
 
@@ -127,7 +127,7 @@ def sum_of(a: bytes, b: bytes) -> bytes:
         (b"18446744073709551616", b"1", b"18446744073709551616"), (b"-1e-30", b"0", b"0"), (b"3.", b".25", b"3.25"),
     ],
 )  # fmt: skip
-def test_sums_are_those_of_80_bit_floats(a: bytes, b: bytes, total: bytes) -> None:
+def test_sums_match_80_bit_floats(a: bytes, b: bytes, total: bytes) -> None:
     assert sum_of(a, b) == total
 
 
@@ -154,7 +154,7 @@ def test_numbers_beyond_the_digit_limit_of_python_are_printed() -> None:
         b"1\n",
     ],
 )
-def test_what_is_no_long_double_is_refused(raw: bytes) -> None:
+def test_invalid_long_doubles_are_rejected(raw: bytes) -> None:
     with pytest.raises(CommandError, match="value is not a valid float"):
         longdouble.parse(raw)
 
@@ -191,7 +191,7 @@ def test_a_tie_goes_to_the_even_significand(denominator: int) -> None:
         assert value_of(above) == 2 * (whole + 1)
 
 
-def test_a_long_text_is_read_though_python_refuses_it() -> None:
+def test_numbers_beyond_the_digit_limit_of_python_are_parsed() -> None:
     """CPython refuses to convert more than 4300 digits, and an exception here would stop every replica."""
     assert sum_of(b"0." + b"0" * 4400 + b"1", b"1") == b"1"
     assert sum_of(b"0" * 5000 + b"5", b"1") == b"6"
@@ -200,5 +200,5 @@ def test_a_long_text_is_read_though_python_refuses_it() -> None:
 
 
 @pytest.mark.parametrize("raw", [b"0e99999999999", b"0e-99999999999", b"-0", b"0x0p99999999999", b".0"])
-def test_nothing_is_nothing_whatever_its_exponent(raw: bytes) -> None:
+def test_zero_parses_with_any_exponent(raw: bytes) -> None:
     assert sum_of(raw, b"0") == b"0"

@@ -1,4 +1,4 @@
-"""A value that cannot be digested or written to a snapshot is named by its key, and never stops apply."""
+"""A value that cannot be digested or written to a snapshot is reported by its key, and never stops apply."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def apply(machine, *words):
 
 @pytest.fixture(params=SPOILERS)
 def machine(request):
-    """``{slot}bad`` is bad, and shares its slot with a good key."""
+    """A state machine in which the corrupt key ``{slot}bad`` shares a slot with a valid key."""
     machine = StateMachine(digest_interval=1)
     apply(machine, b"SET", b"{slot}good", b"v")
     SPOILERS[request.param](machine.keyspace[3], b"{slot}bad")
@@ -54,7 +54,7 @@ def test_digest_and_snapshot_name_the_key_and_work_again_once_it_is_deleted(mach
     assert full_digest(machine) == (full_digest(other)[0], [])
 
 
-def test_apply_goes_on_while_the_windows_of_older_versions_pass_over_it(machine):
+def test_apply_continues_while_legacy_digest_windows_cover_a_bad_value(machine):
     for count in range(1, SLOTS // 64 + 2):
         assert apply(machine, b"INCR", b"counter") == count
     assert machine.digest()[1] == machine.index

@@ -1,4 +1,4 @@
-"""What a comparison with redis-server cannot show: large strings, and what a step boundary could hide."""
+"""Bitmap cases that differential tests do not reach: very large strings and chunk boundaries."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def run(ctx: Context, *words: bytes | str | int) -> Any:
     return lookup(argv).function(ctx, argv)
 
 
-def test_the_last_bit_that_there_is(ctx: Context) -> None:
+def test_highest_bit_offset(ctx: Context) -> None:
     started = time.thread_time()
     assert run(ctx, "SETBIT", "k", 2**32 - 1, 1) == 0
     assert run(ctx, "STRLEN", "k") == 2**29
@@ -41,7 +41,7 @@ def test_the_last_bit_that_there_is(ctx: Context) -> None:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_steps_leave_nothing_out(ctx: Context, size: int) -> None:
+def test_results_are_correct_across_chunk_boundaries(ctx: Context, size: int) -> None:
     rng = Random(size)
     one, other, short = rng.randbytes(size), rng.randbytes(size), rng.randbytes(size // 2)
     for key, value in (("a", one), ("b", other), ("c", short)):
@@ -57,7 +57,7 @@ def test_steps_leave_nothing_out(ctx: Context, size: int) -> None:
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("bit", [0, 1])
-def test_a_bit_is_found_wherever_it_is(ctx: Context, size: int, bit: int) -> None:
+def test_bitpos_finds_a_bit_at_any_offset(ctx: Context, size: int, bit: int) -> None:
     filling = b"\xff\x00"[bit : bit + 1]
     run(ctx, "SET", "k", filling * size)
     assert run(ctx, "BITPOS", "k", bit) == (-1 if bit else 8 * size)
@@ -70,7 +70,7 @@ def test_a_bit_is_found_wherever_it_is(ctx: Context, size: int, bit: int) -> Non
         run(ctx, "SETBIT", "k", 8 * at + 5, 1 - bit)
 
 
-def test_what_changes_nothing_breaks_no_watch(ctx: Context) -> None:
+def test_no_op_writes_do_not_trigger_watches(ctx: Context) -> None:
     run(ctx, "SET", "k", b"\x80")
     changed: list[bytes] = []
     ctx.db.watched = changed.append
@@ -92,7 +92,7 @@ def test_a_changed_string_keeps_its_deadline(ctx: Context) -> None:
     assert run(ctx, "PTTL", "k") == -1
 
 
-def test_what_a_client_was_told_stays_as_it_was(ctx: Context) -> None:
+def test_in_place_writes_do_not_alter_earlier_replies(ctx: Context) -> None:
     run(ctx, "SET", "k", b"before")
     told = run(ctx, "GET", "k")
     run(ctx, "SETRANGE", "k", 0, "afterw")
@@ -103,7 +103,7 @@ def test_what_a_client_was_told_stays_as_it_was(ctx: Context) -> None:
 
 
 @pytest.mark.skipif(FORM == "python", reason="copies the string")
-def test_a_bit_of_a_large_string_costs_no_copy(ctx: Context) -> None:
+def test_writes_to_a_large_string_do_not_copy_it(ctx: Context) -> None:
     run(ctx, "SETBIT", "k", 2**32 - 1, 1)
     started = time.thread_time()
     for offset in range(0, 2**32, 2**22):

@@ -1,4 +1,6 @@
-"""Every boundary value at every position of every data command, which the fuzzer would need days to try by chance."""
+"""Tries every boundary value at every argument position of every data command. The fuzzer would need days to do so by
+chance.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from raftkv.protocol.encoder import encode
 
 LONG = 1 << 20
 BYTES_MAX = 48 << 20
-"""The most that one call may allocate when no word is longer than LONG."""
+"""The most that one call may allocate when no argument is longer than LONG."""
 every_command = pytest.mark.parametrize("command", data_commands(), ids=lambda one: one.full_name)
 
 
@@ -35,7 +37,7 @@ def set_up(checked, command):
 
 
 def variants(checked, command, seed, replacements):
-    """One well-formed call with each replacement at each position; the keys are set up again for each position."""
+    """Yield a well-formed call with each replacement at each position, resetting the keys for each position."""
     generator = Generator(Random(f"{command.full_name}/{seed}"))
     generator.boundary_share = 0
     call = generator.well_formed(command)
@@ -50,19 +52,19 @@ def try_every_word(checked, command, seed):
 
 
 @every_command
-def test_any_word_may_stand_at_any_position(checked, command):
+def test_any_argument_is_handled_at_any_position(checked, command):
     try_every_word(checked, command, 0)
 
 
 @pytest.mark.soak
 @every_command
-def test_any_word_may_stand_at_any_position_of_many_calls(checked, command):
+def test_any_argument_is_handled_at_any_position_soak(checked, command):
     for seed in range(1, 31):
         try_every_word(checked, command, seed)
 
 
 @pytest.mark.parametrize("each", [1, pytest.param(len(words.COSTLY), marks=pytest.mark.soak)])
-def test_a_call_allocates_no_more_than_its_arguments_and_values_explain(checked, each):
+def test_allocation_of_a_call_is_bounded_by_its_inputs(checked, each):
     rng = Random(1)
     for command in data_commands():
         for argv in variants(checked, command, 0, rng.sample(words.COSTLY, each)):
@@ -84,7 +86,7 @@ def test_a_call_allocates_no_more_than_its_arguments_and_values_explain(checked,
         (b"ZADD key 1 %b", b"ZRANDMEMBER key %d WITHSCORES"),
     ],
 )
-def test_repeated_draws_of_long_words_are_bounded(fill: bytes, draw: bytes) -> None:
+def test_repeated_draws_of_long_members_are_bounded(fill: bytes, draw: bytes) -> None:
     checked = CheckedKeyspace()
     checked.call(0, 1, (fill % (b"w" * LONG)).split())
     most = REPEATED_BYTES_MAX // LONG

@@ -42,7 +42,7 @@ def test_all_these_states_differ() -> None:
     assert len(set(states)) == len(states)
 
 
-def test_neither_does_a_value_look_like_the_next_key() -> None:
+def test_values_and_keys_are_not_ambiguous_when_concatenated() -> None:
     first, second = Keyspace(), Keyspace()
     for keyspace, pairs in (
         (first, [(b"{t}a", b"b{t}"), (b"{t}c", b"")]),
@@ -53,7 +53,7 @@ def test_neither_does_a_value_look_like_the_next_key() -> None:
     assert digest_of(first) != digest_of(second)
 
 
-def test_the_order_in_which_a_state_came_to_be_does_not_count() -> None:
+def test_digest_is_independent_of_insertion_order() -> None:
     fields = [(b"f%d" % number, b"v%d" % number) for number in range(50)]
     names = [field for field, _ in fields]
     scores = [(name, 1.5 * number) for number, name in enumerate(names)]
@@ -111,7 +111,7 @@ def test_the_cache_follows_every_kind_of_change() -> None:
             assert state.full() == digest_of(keyspace)
 
 
-def test_a_digest_made_late_knows_what_was_there() -> None:
+def test_digest_created_late_covers_existing_keys() -> None:
     keyspace = Keyspace()
     keyspace[0].set(b"a", b"1")
     keyspace[0].take_dirty()
@@ -119,7 +119,7 @@ def test_a_digest_made_late_knows_what_was_there() -> None:
     assert StateDigest(keyspace).full() == digest_of(keyspace)
 
 
-def test_windows_find_a_change_that_was_not_announced() -> None:
+def test_windows_detect_a_change_made_without_touch() -> None:
     keyspace = Keyspace()
     keyspace[0].set(b"h", {b"f": b"1"})
     state = StateDigest(keyspace)
@@ -143,7 +143,7 @@ def test_windows_wrap_around_and_are_the_same_on_every_replica() -> None:
 
 
 @pytest.mark.parametrize("db", [0, 15])
-def test_a_database_that_became_empty_counts_as_one_that_always_was(db: int) -> None:
+def test_emptied_database_has_the_digest_of_an_empty_one(db: int) -> None:
     keyspace = Keyspace()
     state = StateDigest(keyspace)
     empty = state.full()

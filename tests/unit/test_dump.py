@@ -21,7 +21,7 @@ from raftkv.store.zset import ZSet
 
 
 def busy(seed: int = 1, keys: int = 300) -> Keyspace:
-    """All types, three databases, expiries, binary and empty names."""
+    """Return a keyspace with five value types in three databases, including TTLs and binary and empty keys."""
     rng = Random(seed)
     keyspace = Keyspace()
     keyspace.now_ms = 1_700_000_000_000
@@ -64,7 +64,7 @@ def same_state(one: Keyspace, other: Keyspace) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_loaded_state_is_the_state_wherever_the_stream_is_cut(seed: int) -> None:
+def test_snapshot_round_trips_for_any_chunking(seed: int) -> None:
     keyspace = busy(seed)
     same_state(keyspace, load(dump(keyspace)))
     same_state(keyspace, load(cut(b"".join(dump(keyspace)), Random(seed))))
@@ -76,7 +76,7 @@ def test_an_empty_keyspace_keeps_its_time() -> None:
     same_state(keyspace, load(dump(keyspace)))
 
 
-def test_an_empty_key_with_an_empty_value_is_a_key() -> None:
+def test_empty_key_with_an_empty_value_round_trips() -> None:
     keyspace = Keyspace()
     keyspace[0].set(b"", b"")
     assert load(dump(keyspace))[0].get(b"") == b""
@@ -90,7 +90,7 @@ def test_the_order_of_sets_survives_removals() -> None:
     assert list(load(dump(keyspace))[0].get(b"s")) == list(members)
 
 
-def test_expiry_goes_on_after_loading() -> None:
+def test_keys_still_expire_after_loading() -> None:
     keyspace = Keyspace()
     keyspace[2].set(b"k", b"v")
     keyspace[2].set_expiry(b"k", 100)
@@ -100,7 +100,7 @@ def test_expiry_goes_on_after_loading() -> None:
     assert loaded[2].expire_due(5) == 1
 
 
-def test_expired_keys_are_state() -> None:
+def test_expired_keys_are_kept_in_snapshots() -> None:
     keyspace = Keyspace()
     keyspace[0].set(b"k", b"v")
     keyspace[0].set_expiry(b"k", 100)
@@ -120,7 +120,7 @@ def test_chunks_are_bounded_with_big_values_and_crowded_slots() -> None:
     same_state(keyspace, load(chunks))
 
 
-def test_loading_leaves_the_garbage_collector_as_it_was() -> None:
+def test_loading_restores_the_garbage_collector_state() -> None:
     assert gc.isenabled()
     with pytest.raises(InvariantError):
         load([b"short"])
@@ -145,7 +145,7 @@ def test_every_truncation_is_found() -> None:
             load([stream[:at]])
 
 
-def test_an_unknown_version_is_named() -> None:
+def test_unknown_version_is_reported() -> None:
     header = struct.pack("<c6sHq", b"H", b"raftkv", VERSION + 1, 0)
     with pytest.raises(InvariantError, match=f"version {VERSION + 1} is unknown"):
         load([frame(header)])
@@ -176,7 +176,7 @@ def _end(keys: int) -> bytes:
         (struct.pack("<QQ", 1 << 50, 0), "a frame of"),
     ],
 )  # fmt: skip
-def test_damage_is_named(stream: bytes, text: str) -> None:
+def test_corruption_is_reported_with_its_cause(stream: bytes, text: str) -> None:
     with pytest.raises(InvariantError, match=text):
         load([stream])
 
@@ -204,10 +204,10 @@ os.wait()
 """
 
 
-def test_a_dump_in_a_forked_child_copies_hardly_a_page():
-    """Each reference taken to a key or value would write to its page, and so copy the memory once more.
+def test_dump_in_a_forked_child_copies_few_pages():
+    """Taking a reference to a key or value would dirty its page, and copy-on-write would duplicate the data set.
 
-    In a process of its own: the holes in the memory of one that has run a thousand tests are filled, and so copied, too.
+    This runs in a fresh process, because new allocations in a fragmented heap would dirty shared pages too.
     """
     said = subprocess.run([sys.executable, "-c", FORKED], capture_output=True, text=True, check=True, timeout=60).stdout
     dirty_kib, size = map(int, said.split())
@@ -215,7 +215,7 @@ def test_a_dump_in_a_forked_child_copies_hardly_a_page():
     assert dirty_kib < 8 << 10, f"{dirty_kib} KiB were copied to dump {size >> 10} KiB"
 
 
-def test_slots_that_cannot_be_copied_are_dumped_as_they_are(monkeypatch):
+def test_slots_too_large_to_copy_give_the_same_dump(monkeypatch):
     keyspace = Keyspace()
     for number in range(200):
         keyspace[0].set(b"{tag}string%d" % number, b"x" * number)

@@ -1,4 +1,4 @@
-"""Expired keys are removed as fast as they are written, a bounded amount at a time. Work is counted, never timed."""
+"""Active expiry keeps up with writes and does bounded work per log entry. The tests count work rather than time it."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_any_key_of_the_index_can_be_drawn(make):
 
 @pytest.mark.parametrize("answers_all", [True, False], ids=["python", "fast"])
 @pytest.mark.parametrize("change", ["PEXPIRE {} 9000", "SET {} v PX 9000", "SET {} v", "PERSIST {}", "DEL {}"])
-def test_a_deadline_that_was_changed_leaves_no_work_behind(answers_all, change):
+def test_changed_deadline_leaves_no_stale_index_entry(answers_all, change):
     machine = StateMachine(answers_all=answers_all)
     apply(machine, 0, [*expiring(40), "SET last v PX 9000"])
     apply(machine, 0, [change.format(f"key{n}") for n in range(40)])
@@ -110,7 +110,7 @@ def test_large_values_are_freed_a_few_at_a_time():
     assert [apply(machine, 10, ["DBSIZE"]) for _ in range(3)] == [[4], [2], [0]]
 
 
-def test_older_entries_remove_what_they_did_when_they_were_written():
+def test_version_3_entries_expire_keys_by_the_old_rule():
     machine = StateMachine()
     for number in (0, 1):
         apply(machine, 0, expiring(700), version=V3, database=number)
@@ -126,7 +126,7 @@ def test_scan_does_not_walk_through_the_whole_backlog(version, ends):
     assert (cursor == b"0", keys) == (ends, [])
 
 
-def test_replicas_with_different_pasts_remove_the_same_keys_and_report_each_once():
+def test_replicas_with_different_histories_expire_the_same_keys_and_report_each_once():
     rng, heard = Random(1), []
     machines = [StateMachine(), StateMachine(answers_all=False), StateMachine()]
     machines[0].observe(Events(lambda: machines[0].keyspace, lambda *event: heard.append(event)), wanted=True)

@@ -1,4 +1,6 @@
-"""Places, beside a real Redis: random ones, so that no two are equally far, and the corners of the map."""
+"""Geospatial search compared with a real Redis on random locations (so that no distances tie), plus edge cases of the
+map.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ def run(ctx: Context, *words: bytes | str | float) -> Any:
 
 
 def searches(rng: Random) -> list[list[bytes]]:
-    """Of every size, in every order, from every place."""
+    """Return random GEOSEARCH commands that vary in center, size and ordering."""
     found = []
     for _ in range(SEARCHES):
         start = rng.choice(
@@ -46,7 +48,7 @@ def searches(rng: Random) -> list[list[bytes]]:
 
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 @pytest.mark.parametrize("proto", [2, 3])
-def test_the_same_members_in_the_same_order_as_in_redis(tmp_path: Path, proto: int) -> None:
+def test_search_results_and_order_match_redis(tmp_path: Path, proto: int) -> None:
     rng, ours = Random(proto), Subject(proto)
     words = [f"{rng.uniform(-180, 180)} {rng.uniform(-85, 85)} {number}" for number in range(MEMBERS)]
     commands = [f"GEOADD k {' '.join(words)}".encode().split(), b"ZRANGE k 0 -1 WITHSCORES".split(), *searches(rng)]
@@ -60,7 +62,7 @@ def test_the_same_members_in_the_same_order_as_in_redis(tmp_path: Path, proto: i
 
 @settings(deadline=None)
 @given(places)
-def test_a_place_is_found_again_within_a_metre(place: tuple[float, float]) -> None:
+def test_location_round_trips_within_a_metre(place: tuple[float, float]) -> None:
     found = geohash.place_of(geohash.cell_at(place).bits)
     assert abs(found[0] - place[0]) < 6e-6
     assert abs(found[1] - place[1]) < 6e-6
@@ -68,13 +70,13 @@ def test_a_place_is_found_again_within_a_metre(place: tuple[float, float]) -> No
 
 @settings(deadline=None)
 @given(places, places)
-def test_both_spheres_measure_alike(one: tuple[float, float], other: tuple[float, float]) -> None:
+def test_fast_and_exact_distances_agree(one: tuple[float, float], other: tuple[float, float]) -> None:
     assert math.isclose(QUICK.distance(one, other), EXACT.distance(one, other), rel_tol=1e-7, abs_tol=1e-6)
 
 
 @settings(deadline=None)
 @given(st.floats(-6.3, 6.3), st.floats(0, 1))
-def test_functions_are_those_of_mathematics(angle: float, ratio: float) -> None:
+def test_deterministic_trigonometry_matches_the_math_module(angle: float, ratio: float) -> None:
     for found, expected in (
         (trigonometry.sin(angle), math.sin(angle)),
         (trigonometry.cos(angle), math.cos(angle)),
@@ -88,13 +90,13 @@ def test_functions_are_those_of_mathematics(angle: float, ratio: float) -> None:
 def test_any_area_has_cells(
     place: tuple[float, float], width: float, height: float, circle: bool, sphere: Sphere
 ) -> None:
-    """Also one that is larger than the earth, whose borders nobody could calculate in time."""
+    """This includes areas larger than the earth, whose bounds would take too long to compute exactly."""
     cells = list(Shape(place, 1609.34, width, width if circle else height, circle).cells(sphere))
     assert 1 <= len(cells) <= 9
 
 
-def test_what_is_stored_does_not_depend_on_the_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another C library would answer another last bit."""
+def test_stored_results_do_not_depend_on_the_c_library(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulate another C library, whose results differ in the last bit."""
     kept = []
     for wrong in (0.0, 2**-52):
         for name in ("sin", "cos", "asin"):
@@ -111,7 +113,7 @@ def test_what_is_stored_does_not_depend_on_the_machine(monkeypatch: pytest.Monke
 
 @settings(deadline=None)
 @given(places, st.floats(1, 1e7), st.booleans())
-def test_who_is_on_the_border_is_measured_exactly(place: tuple[float, float], radius: float, circle: bool) -> None:
+def test_locations_on_the_boundary_use_exact_math(place: tuple[float, float], radius: float, circle: bool) -> None:
     shape = Shape((2.35, 48.85), 1.0, radius, radius, circle)
     assert shape.holds(place) == (shape.distance_to(place, EXACT) is not None)
     distance = EXACT.distance(shape.place, place)

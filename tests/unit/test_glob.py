@@ -69,14 +69,14 @@ def test_the_matcher_agrees_with_a_regular_expression(pattern: bytes, text: byte
     assert compile_glob(pattern)(text) is expected
 
 
-def test_a_hostile_pattern_costs_no_exponential_time() -> None:
+def test_hostile_pattern_does_not_take_exponential_time() -> None:
     matches = compile_glob(b"a*" * 60 + b"b")
     started = time.perf_counter()
     assert not matches(b"a" * 20_000)
     assert time.perf_counter() - started < 2
 
 
-def test_a_pattern_is_no_longer_than_its_limit() -> None:
+def test_pattern_length_is_limited() -> None:
     assert compile_glob(b"a" * PATTERN_BYTES_MAX)(b"a" * PATTERN_BYTES_MAX)
     with pytest.raises(CommandError, match=f"^ERR pattern is longer than {PATTERN_BYTES_MAX} bytes$"):
         compile_glob(b"?" * (PATTERN_BYTES_MAX + 1))

@@ -1,4 +1,4 @@
-"""Hash commands: replies, errors that change nothing, draws, and the promise of HSCAN."""
+"""Hash commands: replies, errors that change nothing, random sampling, and the HSCAN guarantee."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 
 
 def fresh(fields: dict[bytes, bytes] | None = None, index: int = 1) -> Context:
-    """One emptied keyspace for all tests: cheaper than a new one for each example."""
+    """Clear and reuse one shared keyspace, which is cheaper than creating one per example."""
     KEYSPACE.now_ms = 0
     KEYSPACE[0].clear()
     ctx = Context(KEYSPACE, index=index)
@@ -50,7 +50,7 @@ def test_set_counts_new_fields_once() -> None:
     assert run(ctx, "HVALS", "h") == [b"4", b"2", b"5", b"6"]
 
 
-def test_look_ups() -> None:
+def test_lookups() -> None:
     ctx = fresh({b"a": b"xyz", b"\x00": b""})
     assert run(ctx, "HGET", "h", "a") == b"xyz"
     assert run(ctx, "HGET", "h", "none") is None
@@ -93,7 +93,7 @@ def test_reply_is_not_the_stored_hash() -> None:
     assert replies == [{b"a": b"1"}, [b"a"], [b"1"]]
 
 
-def test_last_field_takes_the_key_with_it() -> None:
+def test_deleting_the_last_field_deletes_the_key() -> None:
     ctx = fresh({b"a": b"1", b"b": b"2"})
     assert run(ctx, "HDEL", "h", "a", "a", "none") == 1
     assert b"h" in ctx.db
@@ -184,7 +184,7 @@ def test_draws_are_fields_and_repeat_on_every_replica() -> None:
     assert run(fresh(dict(fields), index=8), "HRANDFIELD", "h", "20") != drawn[0]
 
 
-def test_draws_of_all_shapes() -> None:
+def test_hrandfield_count_variants() -> None:
     fields = filled(3)
     ctx = fresh(dict(fields))
     assert run(ctx, "HRANDFIELD", "h") in fields
@@ -197,7 +197,7 @@ def test_draws_of_all_shapes() -> None:
 
 
 def test_draws_are_fair() -> None:
-    """Each position equally often, within five standard deviations of a binomial."""
+    """Each position is drawn equally often, within five binomial standard deviations."""
     rng, rounds = Random(20), 4_000
     for count in (1, 2, 5, -5):
         seen = Counter(at for _ in range(rounds) for at in positions(rng, 6, count))
@@ -215,7 +215,7 @@ def test_distinct_draws_are_distinct(size: int, count: int, seed: int) -> None:
 
 # -------------------------------------------------------------------- scan
 def scan_all(ctx: Context, *options: str) -> tuple[list[bytes], int]:
-    """Fields of a whole scan, with repetitions, and the number of calls."""
+    """Run a full scan. Return the fields, including duplicates, and the number of calls."""
     cursor, found, calls = b"0", [], 0
     while True:
         cursor, page = run(ctx, "HSCAN", "h", cursor, *options)
@@ -227,7 +227,7 @@ def scan_all(ctx: Context, *options: str) -> tuple[list[bytes], int]:
 
 
 @pytest.mark.parametrize("count", [1, SMALL_MAX])
-def test_small_hash_comes_at_once(count: int) -> None:
+def test_small_hash_is_scanned_in_one_call(count: int) -> None:
     ctx = fresh(filled(count))
     assert scan_all(ctx, "COUNT", "1") == (list(filled(count)), 1)
 
@@ -253,7 +253,7 @@ def test_scan_matches_fields_not_values() -> None:
     assert sorted(found) == [b"field:%d" % number for number in range(40, 50)]
 
 
-def test_cursor_beyond_the_end_ends() -> None:
+def test_cursor_beyond_the_end_finishes_the_scan() -> None:
     assert scan_page(filled(500), 2**64 - 1, 10) == (0, [])
 
 
@@ -262,8 +262,10 @@ CHANGES = st.lists(st.tuples(st.booleans(), st.integers(0, 400)), max_size=60)
 
 @given(stay=st.integers(100, 200), changes=st.lists(CHANGES, max_size=80), count=st.sampled_from([1, 7, 40]))
 @settings(deadline=None, max_examples=60)
-def test_what_stays_is_returned_whatever_changes(stay: int, changes: list[list[tuple[bool, int]]], count: int) -> None:
-    """Others come and go between the calls, so that the hash is at times small, at times large; and it moves."""
+def test_scan_returns_every_field_that_is_present_throughout(stay: int, changes: list[list[tuple[bool, int]]], count: int) -> None:
+    """Other fields are added and removed between calls, so the hash crosses the small-size limit, and its order
+    changes.
+    """
     staying = {b"stays:%d" % number for number in range(stay)}
     fields = dict.fromkeys(sorted(staying), b"")
     cursor, found, steps = 0, set(), iter(changes)

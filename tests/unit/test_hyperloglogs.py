@@ -1,4 +1,4 @@
-"""HyperLogLogs beyond what random commands reach: many elements, both forms, a Redis that reads ours."""
+"""HyperLogLog cases that random commands do not reach: large counts, both encodings, and interchange with Redis."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def run(ctx: Context, *words: bytes | str | int) -> Any:
 
 
 @pytest.mark.parametrize("count", [1, 100, 3000, 30_000, 300_000])
-def test_the_count_is_nearly_right(ctx: Context, count: int) -> None:
+def test_estimate_is_within_three_percent(ctx: Context, count: int) -> None:
     for start in range(0, count, 10_000):
         run(ctx, "PFADD", "k", *range(start, min(start + 10_000, count)))
     assert abs(run(ctx, "PFCOUNT", "k") - count) <= 0.03 * count
@@ -39,7 +39,7 @@ def test_the_count_is_nearly_right(ctx: Context, count: int) -> None:
 
 @settings(deadline=None)
 @given(st.integers(0))
-def test_merging_takes_the_greater_of_each_two(seed: int) -> None:
+def test_merge_takes_the_maximum_of_each_register(seed: int) -> None:
     rng = Random(seed)
     one, other = (bytes(rng.choices(range(64), k=REGISTERS)) for _ in range(2))
     assert hyperloglog.merged(one, other) == bytes(map(max, one, other))
@@ -47,7 +47,7 @@ def test_merging_takes_the_greater_of_each_two(seed: int) -> None:
 
 @settings(deadline=None)
 @given(st.lists(st.binary(max_size=6), max_size=300), st.lists(st.binary(max_size=6), max_size=300))
-def test_both_forms_say_the_same_and_a_merge_is_as_if_all_were_added(some: list[bytes], others: list[bytes]) -> None:
+def test_encodings_agree_and_merging_equals_adding_all_elements(some: list[bytes], others: list[bytes]) -> None:
     sparse, dense, second = Sketch(None), Sketch(None), Sketch(None)
     dense.become_dense()
     assert [sparse.add(one) for one in some] == [dense.add(one) for one in some]
@@ -60,7 +60,7 @@ def test_both_forms_say_the_same_and_a_merge_is_as_if_all_were_added(some: list[
     assert hyperloglog.registers_of(sparse.value) == hyperloglog.registers_of(dense.value)
 
 
-def test_a_question_changes_nothing(ctx: Context) -> None:
+def test_pfcount_and_repeated_pfadd_change_nothing(ctx: Context) -> None:
     run(ctx, "PFADD", "k", "a", "b")
     before, changed = run(ctx, "GET", "k"), []
     ctx.db.watched = changed.append
@@ -69,8 +69,10 @@ def test_a_question_changes_nothing(ctx: Context) -> None:
 
 
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
-def test_redis_goes_on_with_ours_and_we_with_its_own(ctx: Context, tmp_path: Path) -> None:
-    """The forms change at the same element, byte by byte; then each has made half of the string."""
+def test_sketches_are_interchangeable_with_redis(ctx: Context, tmp_path: Path) -> None:
+    """The bytes match Redis at every step, including the switch to dense, while each side continues from the other's
+    string.
+    """
     rng = Random(1)
     with redis_server(tmp_path) as port:
         redis = Connection(port)
@@ -79,7 +81,7 @@ def test_redis_goes_on_with_ours_and_we_with_its_own(ctx: Context, tmp_path: Pat
             theirs = [reply for _, reply in redis.ask([[b"PFADD", b"k", *words], [b"GET", b"k"], [b"PFCOUNT", b"k"]])]
             ours = [run(ctx, "PFADD", "k", *words), run(ctx, "GET", "k"), run(ctx, "PFCOUNT", "k")]
             assert (ours[0], ours[2]) == (theirs[0], theirs[2]), number
-            assert ours[1][:8] + ours[1][16:] == theirs[1][:8] + theirs[1][16:], number  # without the last count
+            assert ours[1][:8] + ours[1][16:] == theirs[1][:8] + theirs[1][16:], number  # ignore the cached count
             if number % 7 == 0:
                 redis.ask([[b"SET", b"k", ours[1]]])
             elif number % 7 == 3:

@@ -1,4 +1,4 @@
-"""The numbered set: equal to a built-in set in content, to a list in order, and scanned without losses."""
+"""IndexedSet has the contents of a built-in set and the order of a list, and its scan misses no members."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ changes = st.lists(st.tuples(st.sampled_from(["add", "discard", "pop_at", "updat
 
 
 def consistent(found: IndexedSet) -> bool:
-    """Every member stands where the index says, and nothing else is in the index."""
+    """Return whether the position index matches the member list exactly."""
     return {member: at for at, member in enumerate(found)} == dict(found.index) and len(found) == len(found.index)
 
 
@@ -30,7 +30,7 @@ def change(target: IndexedSet, what: str, member: bytes) -> None:
 
 
 @given(changes)
-def test_content_is_that_of_a_set(steps: list[tuple[str, bytes]]) -> None:
+def test_content_matches_a_builtin_set(steps: list[tuple[str, bytes]]) -> None:
     found, model = IndexedSet(), set[bytes]()
     for what, member in steps:
         if what == "add":
@@ -54,7 +54,7 @@ def test_content_is_that_of_a_set(steps: list[tuple[str, bytes]]) -> None:
 
 
 @given(changes)
-def test_a_restored_set_goes_on_exactly_as_the_original(steps: list[tuple[str, bytes]]) -> None:
+def test_restored_set_behaves_like_the_original(steps: list[tuple[str, bytes]]) -> None:
     original = IndexedSet.from_members(MEMBERS[:5])
     for at, (what, member) in enumerate(steps):
         if at == len(steps) // 2:
@@ -117,7 +117,7 @@ def test_an_undisturbed_scan_returns_each_member_once() -> None:
     start=st.lists(members, min_size=1, unique=True),
     rounds=st.lists(st.tuples(st.integers(1, 4), changes), min_size=1, max_size=15),
 )
-def test_a_scan_returns_whoever_was_present_all_the_time(
+def test_scan_returns_every_member_that_is_present_throughout(
     start: list[bytes], rounds: list[tuple[int, list[tuple[str, bytes]]]]
 ) -> None:
     found = IndexedSet.from_members(start)
@@ -138,8 +138,10 @@ def test_a_scan_returns_whoever_was_present_all_the_time(
     assert stayed <= seen
 
 
-def test_the_property_above_can_fail() -> None:
-    """A scan in list order loses a member that was present all the time: why :meth:`IndexedSet.scan` goes back."""
+def test_forward_scan_would_miss_a_member() -> None:
+    """A scan in list order misses a member that was present throughout, which is why :meth:`IndexedSet.scan` runs
+    backwards.
+    """
     found = IndexedSet.from_members([b"a", b"b", b"c"])
     first_page = [found.at(0)]
     found.discard(b"a")

@@ -1,4 +1,4 @@
-"""The JSON commands, on documents of both forms; and documents wherever values of other types can be."""
+"""The JSON commands on text and tree documents, and documents in generic commands, snapshots and exports."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ WRITES = (
 
 @settings(max_examples=100, deadline=None, derandomize=True)
 @given(st.dictionaries(NAMES, VALUES, min_size=2), PATHS, VALUES, PATHS, st.permutations(WRITES))
-def test_both_forms_change_alike_and_weigh_what_they_would_after_a_snapshot(node, start, path, value, other, writes):
+def test_text_and_tree_forms_agree_and_memory_survives_a_snapshot(node, start, path, value, other, writes):
     node.store("text", start)
     node.store("tree", start, tree=True)
     for form in writes:
@@ -127,7 +127,7 @@ def merged(target, patch):
 
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(VALUES, VALUES)
-def test_merging_is_that_of_rfc_7396(node, target, patch):
+def test_merge_follows_rfc_7396(node, target, patch):
     node.store("k", target, tree=True)
     node("JSON.MERGE", "k", "$", json.dumps(patch))
     assert node("JSON.GET k") == text.write(merged(target, patch))
@@ -151,7 +151,7 @@ def test_a_long_document_is_changed_without_a_copy(node):
     "value",
     [RECORDS[0], RECORDS[:40], {f"user:{at}": at for at in range(400)}, [at / 3 for at in range(500)], ["naïve €😀"[:at] * 99 for at in range(9)]],
 )  # fmt: skip
-def test_memory_is_right_within_a_tenth(value):
+def test_memory_estimate_is_within_ten_percent(value):
     raw = json.dumps(value).encode()
     Document.of(text.parse(raw))  # the first call may import a codec, which is not part of the documents
     gc.collect()
@@ -160,12 +160,12 @@ def test_memory_is_right_within_a_tenth(value):
     gc.collect()
     blocks = tracemalloc.take_snapshot().traces
     tracemalloc.stop()
-    # The figures are those of Python 3.11, and strings have become shorter since.
+    # The estimates use Python 3.11 sizes, and strings are smaller in later versions.
     close = 0.1 if sys.version_info < (3, 12) else 0.2
     assert len(kept) * kept[0].memory == pytest.approx(sum(-(-one.size // 16) * 16 for one in blocks), rel=close)
 
 
-def test_a_document_is_a_value_like_others():
+def test_generic_commands_work_on_documents():
     node = Node()
     node.store("k", START, tree=True)
     assert node.apply("TYPE k", "SCAN 0 TYPE ReJSON-RL", "OBJECT ENCODING k") == ["ReJSON-RL", [b"0", [b"k"]], b"raw"]
@@ -189,7 +189,7 @@ def test_a_damaged_payload_is_refused(node):
     )
 
 
-def test_documents_come_back_from_an_rdb_file_and_from_commands():
+def test_documents_round_trip_through_rdb_and_commands():
     node = Node()
     node.apply("JSON.SET u:1 $ [1]", "PEXPIREAT u:1 5000", "JSON.INDEX ADD u $[0]")
     commands = b"".join(as_resp(node.machine.keyspace))
@@ -202,14 +202,14 @@ def test_documents_come_back_from_an_rdb_file_and_from_commands():
         assert not loaded.failed
 
 
-def test_changes_are_events_of_a_module():
+def test_changes_emit_module_keyspace_events():
     node, told = Node(), []
     node.machine.observe(Events(lambda: node.machine.keyspace, lambda *event: told.append(event[:2])), wanted=True)
     node.apply("JSON.SET k $ []", "JSON.ARRPOP k", "JSON.ARRAPPEND k $ 1", "JSON.FORGET k")
     assert told == [("d", b"json.set"), ("d", b"json.arrappend"), ("d", b"json.del"), ("g", b"del")]
 
 
-def test_an_eventual_database_refuses_what_it_cannot_hold(node):
+def test_eventual_database_rejects_documents_and_streams(node):
     node.apply("JSON.SET k $ 1", "XADD stream * f v")
     other = eventual_nodes.Node(eventual_nodes.Wall(), 1)
     for words in (
@@ -222,11 +222,11 @@ def test_an_eventual_database_refuses_what_it_cannot_hold(node):
 SCRIPT = "redis.call('JSON.SET', 'k', '$', '1') return redis.call('json.numincrby', 'k', '$', 1)"
 
 
-def test_a_script_or_payload_brings_a_document_only_from_version_3_on(node):
+def test_scripts_and_restore_create_documents_only_from_version_3_on(node):
     node.store("k", 1)
     for words in (["EVAL", SCRIPT, 0], ["RESTORE", "k", 0, node("DUMP k")]):
         assert not isinstance(Node().apply(words, version=3)[0], CommandError)
-        assert isinstance(Node().apply(words, version=2)[0], CommandError), "as it was when such an entry was written"
+        assert isinstance(Node().apply(words, version=2)[0], CommandError), "old entries must replay unchanged"
 
 
 def test_a_script_that_was_loaded_may_store_the_first_document():

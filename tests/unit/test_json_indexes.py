@@ -1,4 +1,4 @@
-"""Whatever happens to keys, an index finds what a look at every key finds."""
+"""After any sequence of writes, an indexed query returns the same documents as a full scan."""
 
 from __future__ import annotations
 
@@ -62,12 +62,12 @@ def test_an_index_equals_a_scan_after_every_write_and_after_a_snapshot(examples)
             node.store(key, document)
         for command in commands:
             if not node.machine.keyspace[0].run(encode_command(words_of(command)), 0, 1, 2, writes=True)[1]:
-                node(command)  # the fast path has left it
+                node(command)  # not handled by the fast path
             node.apply(*INDEXES)
             for query in queries:
                 assert node("JSON.FIND", "u", query, "NOCONTENT") == scanned(node, query, KEYS)
         other, asked = node.restarted(), ["JSON.INDEX LIST", *(["JSON.FIND", "u", one, "EXPLAIN"] for one in queries)]
-        assert other.apply(*asked) == node.apply(*asked), "nothing stale is left in it"
+        assert other.apply(*asked) == node.apply(*asked), "the index holds stale entries"
 
     check()
 
@@ -97,7 +97,7 @@ def test_the_narrowest_index_is_used(filled, query, indexes, examined, found):
 
 
 @pytest.mark.parametrize("query", ["$.a > 150", "$.b[*] > 102 && $.c == 0", "$.a < 130 || $.a > 300", "$.c == 1"])
-def test_pages_make_up_the_whole(filled, query):
+def test_pages_cover_the_full_result(filled, query):
     seen = [b""]
     while page := filled("JSON.FIND", "u", query, "NOCONTENT", "LIMIT", 7, "AFTER", seen[-1]):
         assert len(page) <= 7
@@ -105,7 +105,7 @@ def test_pages_make_up_the_whole(filled, query):
     assert seen[1:] == scanned(filled, query, MANY)
 
 
-def test_a_transaction_and_a_script_find_what_they_wrote():
+def test_transactions_and_scripts_find_their_own_writes():
     node = Node()
     find = ["JSON.FIND", "u", "$.a == 1"]
     replies = node.apply(INDEXES[0], ["JSON.SET", "u:1", "$", '{"a":1}'], find, [*find, "RETURN", "$.a"], kind=TXN)
@@ -114,14 +114,14 @@ def test_a_transaction_and_a_script_find_what_they_wrote():
     assert node("EVAL", script, 0, *find, "NOCONTENT") == [b"u:2"]
 
 
-def test_a_read_that_misses_an_expired_document_says_that_it_is_ahead_of_the_log():
+def test_read_that_skips_an_expired_document_records_its_deadline():
     node = Node()
     node.apply("JSON.INDEX ADD u $", "JSON.SET u:1 $ 1", "PEXPIREAT u:1 50")
     assert node.machine.read(0, [words_of("JSON.FIND u $==1")], 60, Random(0)) == [[]]
     assert node.machine.keyspace.met_ms == 50
 
 
-def test_definitions_are_state():
+def test_index_definitions_are_replicated_state():
     node = Node()
     empty = node.machine.digest()[0]
     assert node.apply("JSON.INDEX ADD c $.a PREFIX p", "JSON.INDEX ADD c .a", "JSON.INDEX ADD c b", "FLUSHALL") == [

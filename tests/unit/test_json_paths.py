@@ -1,4 +1,4 @@
-"""Paths find what the library finds, end whatever they ask for, and fail only with an answer."""
+"""JSONPath evaluation matches python-jsonpath, always terminates, and fails only with an error reply."""
 
 from __future__ import annotations
 
@@ -36,14 +36,16 @@ STRICT = jsonpath.JSONPathEnvironment(strict=True)
 
 @settings(max_examples=100, deadline=None, derandomize=True)
 @given(st.dictionaries(NAMES, values_of(st.sampled_from([None, True, 2, 2.0, 2.5, 3, ""]))), st.sampled_from(SEGMENTS))
-def test_the_library_finds_the_same(value, first):
-    """Without letters, which it would slice, and without 1, which inside an array it takes for true."""
+def test_matches_agree_with_python_jsonpath(value, first):
+    """The values exclude non-empty strings, which the library would slice, and 1, which it equates with true inside
+    arrays.
+    """
     for second in ("", *SEGMENTS):
         assert json.dumps(found(f"${first}{second}", value)) == json.dumps(STRICT.findall(f"${first}{second}", value))
 
 
 @pytest.mark.parametrize("path", ["$", "$.a.b", "$.1.5", "$.-", "$._id[0][-12].in.true"])
-def test_a_simple_path_means_what_the_parser_would_say(path):
+def test_simple_path_shortcut_agrees_with_the_parser(path):
     assert path_of(path.encode()).segments == syntax.parse(path, path)
 
 
@@ -74,12 +76,12 @@ def nested(depth):
 
 
 @pytest.mark.parametrize("path", ["$" + "..*" * 9, "$" + "[0,0,0]" * 50, "$" + "..[?$" * 8 + "]" * 8])
-def test_a_path_that_would_take_for_ever_is_given_up(path):
+def test_explosive_path_exhausts_the_work_budget(path):
     with pytest.raises(CommandError, match="steps"):
         found(path, nested(100), 20_000)
 
 
-def test_a_regular_expression_does_not_backtrack_and_is_paid_for():
+def test_regular_expressions_do_not_backtrack_and_are_charged():
     assert found('$[?@ =~ "^(a+)+$"]', ["a" * 5000 + "!"]) == []
     with pytest.raises(CommandError, match="steps"):
         found('$[?@ =~ "a[ab]{900}c"]', ["a" * 50_000])
@@ -94,8 +96,8 @@ def test_a_short_command_cannot_multiply_a_long_value():
     assert "steps" in str(node("JSON.GET", "k", "INDENT", long))
 
 
-def test_the_deepest_that_is_allowed_leaves_room_on_the_stack():
-    """Python allows 1000 frames, of which a node has used less than 100 when it applies an entry."""
+def test_maximum_nesting_fits_on_the_stack():
+    """Python allows 1000 frames, and a node uses fewer than 100 before it applies an entry."""
     node, deep = Node(), json.dumps(nested(128))
     objects = '{"a":' * 128 + "1" + "}" * 128
     tests = [
@@ -127,7 +129,7 @@ PIECES = [
 
 
 @pytest.mark.parametrize("count", [4000, pytest.param(200_000, marks=pytest.mark.soak)])
-def test_any_path_is_answered(count):
+def test_malformed_paths_raise_only_command_errors(count):
     rng, accepted = Random(count), 0
     sound = (*SEGMENTS, "[?@.n=~'a']", "[?search(@.n,@.p)]", "[?@ in [1,'a']]")
     for _ in range(count):

@@ -1,4 +1,6 @@
-"""What a comparison with redis-server cannot show: cursors of our own, seeded draws, deadlines, our own commands."""
+"""Key commands where differential tests do not apply: raftkv's cursors, seeded randomness, deadlines and raftkv-only
+commands.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +9,7 @@ from typing import Any
 
 import pytest
 
-import raftkv.commands  # noqa: F401 -- fills the table
+import raftkv.commands  # noqa: F401 -- registers the commands
 from raftkv.commands.registry import TABLE, Context, lookup
 from raftkv.errors import CommandError
 from raftkv.store.dump import dump, load
@@ -51,7 +53,7 @@ def test_a_scan_returns_every_key_once(ctx: Context, count: int) -> None:
     assert sorted(scan_all(ctx, "COUNT", count)) == sorted(names)
 
 
-def test_a_scan_stops_near_count_and_goes_on_at_a_slot(ctx: Context) -> None:
+def test_scan_stops_near_count_at_a_slot_boundary(ctx: Context) -> None:
     fill(ctx, 500)
     cursor, names = run(ctx, "SCAN", 0, "COUNT", 50)
     assert 50 <= len(names) < 60
@@ -87,7 +89,7 @@ def test_a_cursor_past_the_last_slot_ends_the_scan(ctx: Context) -> None:
     assert run(ctx, "SCAN", 2**64 - 1) == [b"0", []]
 
 
-def test_expired_keys_are_nowhere(ctx: Context) -> None:
+def test_expired_keys_are_invisible(ctx: Context) -> None:
     run(ctx, "SET", "gone", "v", "PX", 5)
     run(ctx, "SET", "here", "v")
     ctx.keyspace.now_ms += 5
@@ -108,7 +110,7 @@ def test_random_keys_depend_on_the_log_index_alone_and_reach_all_keys(ctx: Conte
     assert set(draws) == set(names)
 
 
-def test_random_key_of_nothing_is_nil(ctx: Context) -> None:
+def test_randomkey_is_nil_without_live_keys(ctx: Context) -> None:
     assert run(ctx, "RANDOMKEY") is None
     run(ctx, "SET", "gone", "v", "PX", 5)
     ctx.keyspace.now_ms += 5
@@ -116,13 +118,13 @@ def test_random_key_of_nothing_is_nil(ctx: Context) -> None:
 
 
 @pytest.mark.parametrize("name", ["DEL", "UNLINK", "MDEL"])
-def test_deleting_counts_what_was_there(ctx: Context, name: str) -> None:
+def test_delete_counts_existing_keys(ctx: Context, name: str) -> None:
     fill(ctx, 3)
     assert run(ctx, name, "key:0", "key:0", "missing", "key:2") == 2
     assert run(ctx, "DBSIZE") == 1
 
 
-def test_rename_and_move_take_the_deadline_along(ctx: Context) -> None:
+def test_rename_and_move_keep_the_ttl(ctx: Context) -> None:
     run(ctx, "SET", "a", "v", "EX", 100)
     run(ctx, "SET", "b", "other", "EX", 7)
     run(ctx, "RENAME", "a", "b")
@@ -181,7 +183,7 @@ def test_memory_usage_grows_with_the_value_and_samples_estimate_it(ctx: Context)
     assert all(run(ctx, "MEMORY", "USAGE", key) > 3000 for key in ("set", "h", "z"))
 
 
-def test_memory_usage_forgets_how_the_value_came_to_be(ctx: Context) -> None:
+def test_memory_usage_does_not_depend_on_history(ctx: Context) -> None:
     """Another replica may have the value from a snapshot, where a dict or deque is only as big as it must be."""
     names = [b"%d" % number for number in range(2000)]
     run(ctx, "HSET", "h", *(word for name in names for word in (name, name)))
@@ -193,7 +195,7 @@ def test_memory_usage_forgets_how_the_value_came_to_be(ctx: Context) -> None:
         assert run(loaded, "MEMORY", "USAGE", key) == run(ctx, "MEMORY", "USAGE", key)
 
 
-def test_object_answers_what_is_known(ctx: Context) -> None:
+def test_object_subcommands(ctx: Context) -> None:
     run(ctx, "SET", "k", "v")
     assert run(ctx, "OBJECT", "REFCOUNT", "k") == 1
     assert run(ctx, "OBJECT", "IDLETIME", "k") == 0

@@ -33,11 +33,11 @@ def watch(database: Database) -> list[bytes]:
     ("key", "slot"),
     [(b"123456789", 0x31C3), (b"foo", 12182), (b"{foo}bar", 12182), (b"x{foo}{bar}", 12182), (b"", 0)],
 )
-def test_slots_are_those_of_redis_cluster(key: bytes, slot: int) -> None:
+def test_slots_match_redis_cluster(key: bytes, slot: int) -> None:
     assert key_slot(key) == slot
 
 
-def test_an_empty_tag_or_an_open_brace_is_no_tag() -> None:
+def test_empty_or_unclosed_braces_are_not_a_hash_tag() -> None:
     assert key_slot(b"{}foo") != key_slot(b"foo")
     assert key_slot(b"{foo") != key_slot(b"foo")
 
@@ -73,7 +73,7 @@ def test_an_expired_key_is_invisible_before_it_is_removed(keyspace: Keyspace, db
     assert db.size == 0
 
 
-def test_set_forgets_the_expiry_and_replace_keeps_it(db: Database) -> None:
+def test_set_clears_the_ttl_and_replace_keeps_it(db: Database) -> None:
     db.set(b"k", b"1")
     db.set_expiry(b"k", 2000)
     db.replace(b"k", b"2")
@@ -97,7 +97,7 @@ def test_a_deadline_that_has_passed_deletes(db: Database) -> None:
     assert db.size == 0
 
 
-def test_deleting_an_expired_key_removes_it_and_answers_false(keyspace: Keyspace, db: Database) -> None:
+def test_deleting_an_expired_key_removes_it_and_returns_false(keyspace: Keyspace, db: Database) -> None:
     db.set(b"k", b"v")
     db.set_expiry(b"k", 2000)
     keyspace.now_ms = 2001
@@ -106,7 +106,7 @@ def test_deleting_an_expired_key_removes_it_and_answers_false(keyspace: Keyspace
     assert db.expires_count == 0
 
 
-def test_due_keys_leave_in_order_of_time_then_key_and_within_the_limit(keyspace: Keyspace, db: Database) -> None:
+def test_expired_keys_are_removed_by_deadline_then_key_up_to_the_limit(keyspace: Keyspace, db: Database) -> None:
     for key, at_ms in ((b"c", 1500), (b"b", 1400), (b"a", 1500), (b"d", 9000)):
         db.set(key, b"v")
         db.set_expiry(key, at_ms)
@@ -144,7 +144,7 @@ def test_dirty_slots_are_reported_once(db: Database) -> None:
     assert db.take_dirty() == [key_slot(b"a")]
 
 
-def test_what_changes_nothing_is_no_change(db: Database) -> None:
+def test_no_op_writes_dirty_no_slot_and_trigger_no_watch(db: Database) -> None:
     db.set(b"a", b"1")
     db.take_dirty()
     seen = watch(db)
@@ -221,7 +221,7 @@ def test_keys_come_slot_by_slot_in_order_of_insertion(db: Database) -> None:
     assert db.keys_in_slot(key_slot(b"{t}")) == [b"{t}3", b"{t}1", b"{t}2"]
 
 
-def test_reads_of_an_empty_database_find_nothing_and_leave_nothing():
+def test_reads_of_an_empty_database_allocate_no_slots():
     database = Keyspace()[7]
     raw = encode_commands([[b"GET", b"k"], [b"EXISTS", b"k"]])
     at, done, misses, replies = database.run(raw, 0, 2, 2, writes=False)

@@ -1,4 +1,4 @@
-"""List commands: equal to a plain Python list, exact about null replies, and without effect when they fail."""
+"""List commands match a plain Python list, return the right kind of nil, and change nothing when they fail."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-import raftkv.commands.lists  # noqa: F401 -- fills the table
+import raftkv.commands.lists  # noqa: F401 -- registers the commands
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
@@ -22,7 +22,7 @@ numbers = st.one_of(st.integers(-14, 14), st.sampled_from([2**63 - 1, -(2**63) +
 
 KEYSPACE = Keyspace()
 NAMES = [b"k", b"j", b"s", b"new", b"other", b"text"]
-"""All keys that occur here: a thousand examples cost less in one emptied database than in new ones."""
+"""All keys used here. Deleting them from one shared database is cheaper than a new database per example."""
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def content(ctx: Context, key: bytes = b"k") -> list[bytes]:
 
 
 def span(start: int, stop: int, length: int) -> slice:
-    """Redis' inclusive range as a slice of a list."""
+    """Convert an inclusive Redis range to a slice."""
     first = max(0, start + length) if start < 0 else start
     last = stop + length if stop < 0 else stop
     return slice(first, max(last + 1, 0))
@@ -82,7 +82,7 @@ def test_lrange_from_either_end_of_a_list_of_many_blocks(start: int, count: int,
 
 
 @given(lists, numbers, words)
-def test_lrem_removes_from_the_side_that_the_sign_says(items: list[bytes], count: int, word: bytes) -> None:
+def test_lrem_direction_follows_the_sign_of_count(items: list[bytes], count: int, word: bytes) -> None:
     expected = items if count >= 0 else items[::-1]
     for _ in range(min(abs(count), len(items)) or len(items)):
         if word in expected:
@@ -96,7 +96,7 @@ def test_lrem_removes_from_the_side_that_the_sign_says(items: list[bytes], count
 
 
 @given(lists, words, numbers.filter(lambda rank: rank not in {0, -(2**63)}), numbers, numbers)
-def test_lpos_is_the_search_from_the_side_of_rank(
+def test_lpos_direction_follows_the_sign_of_rank(
     items: list[bytes], word: bytes, rank: int, count: int, maxlen: int
 ) -> None:
     count, maxlen = abs(count) % 2**63, abs(maxlen) % 2**63
@@ -110,7 +110,7 @@ def test_lpos_is_the_search_from_the_side_of_rank(
 
 
 @given(lists, words, st.booleans())
-def test_linsert_is_beside_the_first_pivot(items: list[bytes], pivot: bytes, before: bool) -> None:
+def test_linsert_inserts_next_to_the_first_pivot(items: list[bytes], pivot: bytes, before: bool) -> None:
     ctx = fresh(*items)
     reply = call(ctx, b"LINSERT", b"k", b"before" if before else b"AFTER", pivot, b"new")
     if pivot not in items:
@@ -173,7 +173,7 @@ def test_pushx_needs_a_list(ctx: Context) -> None:
     assert content(ctx) == [b"a", b"b", b"c", b"d"]
 
 
-def test_which_null_a_missing_key_is(ctx: Context) -> None:
+def test_nil_replies_for_a_missing_key(ctx: Context) -> None:
     assert run(ctx, b"LPOP k") is None
     assert run(ctx, b"RPOP k 2") is NIL_ARRAY
     assert run(ctx, b"LMPOP 2 k j LEFT") is NIL_ARRAY
@@ -248,7 +248,7 @@ def test_rank_zero_is_explained() -> None:
         b"LMOVE s k LEFT LEFT", b"LMOVE k s LEFT LEFT", b"RPOPLPUSH k s", b"LMPOP 1 s LEFT",
     ],
 )  # fmt: skip
-def test_another_type_is_refused_and_nothing_moves(line: bytes) -> None:
+def test_wrong_type_is_rejected_and_changes_nothing(line: bytes) -> None:
     ctx = fresh(b"a", b"b")
     ctx.db.set(b"s", IndexedSet.from_members([b"a"]))
     with pytest.raises(WrongTypeError):
@@ -258,7 +258,7 @@ def test_another_type_is_refused_and_nothing_moves(line: bytes) -> None:
 
 
 # -------------------------------------------------------------------- expiry and watches
-def test_a_change_in_place_keeps_the_expiry_and_the_last_element_takes_it_along() -> None:
+def test_in_place_changes_keep_the_ttl_and_emptying_the_list_clears_it() -> None:
     ctx = fresh(b"a", b"b")
     ctx.db.set_expiry(b"k", 1000)
     run(ctx, b"RPUSH k c")
@@ -290,7 +290,7 @@ def test_an_expired_list_is_missing() -> None:
         (b"LMPOP 2 j k LEFT", {b"k"}), (b"LPUSHX j a", set()), (b"LRANGE k 0 -1", set()),
     ],
 )  # fmt: skip
-def test_who_watches_a_key_hears_of_every_change_and_of_nothing_else(line: bytes, changed: set[bytes]) -> None:
+def test_watch_fires_exactly_for_changed_keys(line: bytes, changed: set[bytes]) -> None:
     ctx = fresh(b"a", b"b")
     heard: set[bytes] = set()
     ctx.db.watched = heard.add

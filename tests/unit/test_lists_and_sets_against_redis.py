@@ -1,8 +1,8 @@
-"""List and set commands answer what redis-server answers: random sequences, compared reply by reply.
+"""Compares list and set commands with redis-server on random sequences, reply by reply.
 
-Both sides start from the same keys (lists, sets, a string, some with an expiry) and get the same commands, valid
-and invalid. Compared are the type and content of each reply in RESP2 and RESP3, in the end all values and expiries,
-and what COMMAND INFO says of each command. Order counts for lists; that of a set's members is each side's own.
+Both sides start with the same keys (lists, sets and a string, some with a TTL) and receive the same valid and invalid
+commands. The tests compare each reply's type and content in RESP2 and RESP3, the final values and TTLs, and COMMAND
+INFO. Order matters for lists but not for set members.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Any, BinaryIO, Final
 import pytest
 
 import raftkv.commands.lists
-import raftkv.commands.sets  # noqa: F401 -- fills the table
+import raftkv.commands.sets  # noqa: F401 -- registers the commands
 from raftkv.commands.registry import Argv, Context, all_commands, lookup
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NilArray, Reply, SetReply
@@ -74,7 +74,7 @@ GRAMMAR: Final[dict[str, list[str]]] = {
     "SMISMEMBER": ["key word word word", "key"],
     "SMEMBERS": ["key"],
     "SCARD": ["key"],
-    # Only draws whose outcome is certain: the two sides have different generators.
+    # Only draws with a certain outcome, because the two sides use different random generators.
     "SPOP": ["key =99", "key =0", "key =-1", "key =x", "key =1 =2", "=never"],
     "SRANDMEMBER": ["key =99", "key =0", "key =-4", "key =x", "key =1 =2", "=never", "key =-9223372036854775808"],
     "SMOVE": ["key key word"],
@@ -95,12 +95,14 @@ GRAMMAR: Final[dict[str, list[str]]] = {
 }  # fmt: skip
 
 Form = tuple[str, Any]
-"""The RESP type and the content, containers as lists of forms."""
+"""A reply as its RESP type and content. A container's content is a list of such replies."""
 
 
-# -------------------------------------------------------------------- the other side
+# -------------------------------------------------------------------- Redis
 class Redis:
-    """A connection that keeps what client libraries hide: which null, array or set, which error."""
+    """A connection that preserves what client libraries hide: the kind of nil, array versus set, and the
+    exact error.
+    """
 
     def __init__(self, path: Path) -> None:
         self.socket = socket.socket(socket.AF_UNIX)
@@ -164,12 +166,12 @@ def redis(redis_socket: Path) -> Iterator[Redis]:
     _, version = connection.send([[b"INFO", b"server"]])[0]
     if b"redis_version:7.0." not in version:
         connection.close()
-        pytest.skip("redis-server is not 7.0, whose texts these are")
+        pytest.skip("redis-server is not 7.0, whose error messages raftkv follows")
     yield connection
     connection.close()
 
 
-# -------------------------------------------------------------------- this side
+# -------------------------------------------------------------------- raftkv
 def run(ctx: Context, argv: Argv) -> Reply:
     try:
         return lookup(argv).function(ctx, argv)
@@ -186,7 +188,7 @@ def form(reply: Reply, proto: int) -> Form:
         case CommandError():
             return ("-", str(reply).encode())
         case bool():
-            raise AssertionError("no command here answers a boolean")
+            raise AssertionError("no command here returns a boolean")
         case str():
             return ("+", reply.encode())
         case bytes():
@@ -201,7 +203,9 @@ def form(reply: Reply, proto: int) -> Form:
 
 
 def comparable(argv: Argv, answer: Form) -> Form:
-    """``answer`` without what the two sides may choose: the order of a set's members, and which ones are drawn."""
+    """Normalize the parts of a reply that may legitimately differ: the order of set members and which members are
+    drawn.
+    """
     kind, content = answer
     if argv[0] not in UNORDERED or not isinstance(content, list):
         return answer
@@ -229,7 +233,7 @@ def draw_command(rng: random.Random) -> Argv:
 
 
 def seed_commands(rng: random.Random) -> list[Argv]:
-    """Commands that fill both sides; SET and PEXPIREAT are carried out here by hand."""
+    """Return the commands that populate both sides. :func:`seed` applies SET and PEXPIREAT directly to the keyspace."""
     commands: list[Argv] = [[b"SET", b"text", b"v"]]
     commands += [[b"RPUSH", key, *rng.choices(WORDS, k=rng.randint(1, 8))] for key in KEYS[:3]]
     commands += [[b"SADD", key, *rng.choices(WORDS, k=rng.randint(1, 6))] for key in KEYS[3:6]]
@@ -247,7 +251,7 @@ def seed(ctx: Context, commands: list[Argv]) -> None:
 
 
 def state(ctx: Context) -> list[Form]:
-    """As :func:`state_commands` on the other side."""
+    """Return the type, expiry time and contents of each key, in the form that :func:`state_of` reads from Redis."""
     found: list[Form] = []
     for key in KEYS:
         value, at_ms = ctx.db.get(key), ctx.db.expire_at(key)
@@ -294,13 +298,13 @@ def test_random_sequences(redis: Redis, proto: int) -> None:
 def test_every_command_is_in_the_grammar() -> None:
     waits = {
         one.name for one in all_commands() if one.blocking is not None
-    }  # tests/differential/test_waiting.py has those
+    }  # covered by tests/differential/test_blocking.py
     assert sorted(GRAMMAR) == [
         one.name for one in all_commands() if one.group in {"list", "set"} and one.name not in waits
     ]
 
 
-def test_declarations_are_those_of_command_info(redis: Redis) -> None:
+def test_declarations_match_command_info(redis: Redis) -> None:
     for name in GRAMMAR:
         ours = lookup_by_name(name)
         info = [content for _, content in redis.send([[b"COMMAND", b"INFO", name.encode()]])[0][1][0][1]]
@@ -317,7 +321,7 @@ def lookup_by_name(name: str) -> Any:
     return next(one for one in all_commands() if one.name == name)
 
 
-def test_keys_are_found_where_redis_finds_them(redis: Redis) -> None:
+def test_key_extraction_matches_redis(redis: Redis) -> None:
     for line in (b"LMPOP 2 a b LEFT COUNT 3", b"SINTERCARD 1 a LIMIT 2", b"LMOVE a b LEFT LEFT", b"SDIFFSTORE a b c"):
         argv = line.split()
         theirs = [key for _, key in redis.send([[b"COMMAND", b"GETKEYS", *argv]])[0][1]]

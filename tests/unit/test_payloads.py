@@ -1,4 +1,4 @@
-"""DUMP and RESTORE between raftkv and a real Redis, both ways; and payloads that nobody has written."""
+"""DUMP and RESTORE in both directions between raftkv and a real Redis, and with malformed payloads."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def run(ctx: Context, *words: bytes | str | int) -> Any:
 
 
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
-def test_every_value_goes_to_redis_and_comes_back(tmp_path: Path) -> None:
+def test_every_value_round_trips_through_redis(tmp_path: Path) -> None:
     values = [(key, value) for database in busy(3, keys=300).databases for key, value in database.items()]
     with redis_server(tmp_path) as port:
         redis = Connection(port)
@@ -69,14 +69,14 @@ def test_a_value_is_restored_with_its_deadline() -> None:
         old_rdb.payload(0, b"\x81" + b"\xff" * 8),
     ],
 )
-def test_what_no_value_can_be_is_refused(payload: bytes) -> None:
+def test_invalid_values_are_rejected(payload: bytes) -> None:
     with pytest.raises(CommandError, match="Bad data format"):
         run(Context(Keyspace()), "RESTORE", "k", 0, payload)
 
 
 @settings(deadline=None)
 @given(st.integers(0, 25), st.binary(max_size=60))
-def test_nonsense_with_a_right_checksum_is_a_value_or_refused(code: int, content: bytes) -> None:
+def test_random_bytes_with_a_valid_checksum_decode_or_are_rejected(code: int, content: bytes) -> None:
     try:
         value = loaded(old_rdb.payload(code, content))
     except PayloadError:

@@ -1,4 +1,4 @@
-"""Set commands: equal to Python's sets in content, the same on every replica in order, random without bias."""
+"""Set commands match Python sets in content, keep the same order on every replica, and sample without bias."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ operands = st.lists(st.lists(st.sampled_from(MEMBERS), unique=True), min_size=1,
 
 KEYSPACES = [Keyspace(), Keyspace()]
 NAMES = [b"s", b"t", b"new", b"k0", b"k1", b"k2", b"k3"]
-"""All keys that occur here: a thousand examples cost less in one emptied database than in new ones."""
+"""All keys used here. Deleting them from one shared database is cheaper than a new database per example."""
 
 
 def fresh(*members: bytes, index: int = 1, replica: int = 0) -> Context:
@@ -47,7 +47,7 @@ def content(ctx: Context, key: bytes = b"s") -> list[bytes]:
 
 # -------------------------------------------------------------------- algebra
 @given(operands, st.integers(0, 9))
-def test_algebra_is_that_of_sets(lists: list[list[bytes]], limit: int) -> None:
+def test_set_operations_match_python_sets(lists: list[list[bytes]], limit: int) -> None:
     ctx = fresh()
     keys = [b"k%d" % number for number in range(len(lists))]
     for key, members in zip(keys, lists, strict=True):
@@ -61,7 +61,7 @@ def test_algebra_is_that_of_sets(lists: list[list[bytes]], limit: int) -> None:
         assert isinstance(reply, SetReply)
         assert len(reply) == len(members)
         assert set(reply) == members
-        # Over one of its own operands: the destination is replaced only when all is computed.
+        # The destination is written only after the result is computed, so it may be one of the operands.
         assert run(ctx, b"S%bSTORE t %b" % (name, b" ".join(keys))) == len(members)
         assert content(ctx, b"t") == list(reply)
         assert (b"t" in ctx.db) is bool(members)
@@ -88,7 +88,7 @@ def test_a_stored_result_replaces_any_type_and_its_expiry() -> None:
 
 
 # -------------------------------------------------------------------- members
-def test_members_come_and_go() -> None:
+def test_add_remove_and_query_members() -> None:
     ctx = fresh()
     assert run(ctx, b"SADD s a b a") == 2
     assert run(ctx, b"SADD s b c") == 1
@@ -104,7 +104,7 @@ def test_members_come_and_go() -> None:
     assert run(ctx, b"SMEMBERS s") == []
 
 
-def test_which_container_a_reply_is() -> None:
+def test_set_versus_array_reply_types() -> None:
     ctx = fresh(b"a", b"b")
     for line in (b"SMEMBERS s", b"SINTER s", b"SUNION s", b"SDIFF s", b"SPOP s 0", b"SPOP none 1", b"SMEMBERS none"):
         assert type(run(ctx, line)) is SetReply, line
@@ -155,8 +155,8 @@ def test_a_count_draws_distinct_members(index: int, count: int) -> None:
         (b"SRANDMEMBER s 7", 7), (b"SRANDMEMBER s -20", 20),
     ],
 )  # fmt: skip
-def test_no_member_is_favoured(line: bytes, each: int) -> None:
-    """Every log index is a new seed, and always the same one: this test has one outcome for all time."""
+def test_sampling_is_unbiased(line: bytes, each: int) -> None:
+    """Each log index is a fixed seed, so this statistical test is deterministic."""
     rounds = 2000
     seen: Counter[bytes] = Counter()
     for index in range(rounds):
@@ -229,7 +229,7 @@ def test_sscan_options() -> None:
         (b"SSCAN s 0 TYPE set", "syntax error"),
     ],
 )  # fmt: skip
-def test_a_refused_command_says_why(line: bytes, text: str) -> None:
+def test_error_messages(line: bytes, text: str) -> None:
     ctx = fresh(b"a", b"b")
     with pytest.raises(CommandError) as caught:
         run(ctx, line)
@@ -246,7 +246,7 @@ def test_a_refused_command_says_why(line: bytes, text: str) -> None:
         b"SDIFFSTORE s s t", b"SINTERCARD 2 none t", b"SSCAN t 0",
     ],
 )  # fmt: skip
-def test_another_type_is_refused_and_nothing_changes(line: bytes) -> None:
+def test_wrong_type_is_rejected_and_changes_nothing(line: bytes) -> None:
     ctx = fresh(b"a", b"b")
     ctx.db.set(b"t", b"text")
     with pytest.raises(WrongTypeError):
@@ -280,7 +280,7 @@ def test_a_change_in_place_keeps_the_expiry() -> None:
         (b"SINTERSTORE s s none", {b"s"}), (b"SMEMBERS s", set()), (b"SRANDMEMBER s", set()),
     ],
 )  # fmt: skip
-def test_who_watches_a_key_hears_of_every_change_and_of_nothing_else(line: bytes, changed: set[bytes]) -> None:
+def test_watch_fires_exactly_for_changed_keys(line: bytes, changed: set[bytes]) -> None:
     ctx = fresh(b"a", b"b")
     heard: set[bytes] = set()
     ctx.db.watched = heard.add

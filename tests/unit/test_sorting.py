@@ -1,4 +1,4 @@
-"""SORT beyond random commands: what Redis leaves open is the same on every replica, and long lists go in steps."""
+"""SORT orders ties, which Redis leaves unspecified, the same way on every replica, and sorts long lists in steps."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def run(ctx: Context, *words: bytes | str | int) -> Any:
     st.integers(0, 45),
     st.integers(0, 45),
 )
-def test_numbers_and_texts_in_order(elements: list[bytes], start: int, count: int) -> None:
+def test_numeric_and_alpha_order(elements: list[bytes], start: int, count: int) -> None:
     ctx = Context(Keyspace())
     ctx.db.store(b"k", deque(elements))
     limit = ("LIMIT", start, count)
@@ -41,13 +41,13 @@ def test_numbers_and_texts_in_order(elements: list[bytes], start: int, count: in
     assert run(ctx, "SORT_RO", "k", "BY", "x", "DESC", *limit) == elements[::-1][start : start + count]
 
 
-def test_a_sorted_set_that_is_not_sorted_again_keeps_its_order(ctx: Context) -> None:
+def test_constant_by_pattern_keeps_sorted_set_order(ctx: Context) -> None:
     run(ctx, "ZADD", "k", 3, "a", 1, "b", 2, "c", 0, "d")
     assert run(ctx, "SORT", "k", "BY", "x") == [b"d", b"b", b"c", b"a"]
     assert run(ctx, "SORT", "k", "BY", "x", "DESC", "LIMIT", 1, 2) == [b"c", b"b"]
 
 
-def test_equals_stand_in_the_order_of_the_elements(ctx: Context) -> None:
+def test_ties_are_ordered_by_element(ctx: Context) -> None:
     run(ctx, "SADD", "one", "b", "c", "a", "d")
     run(ctx, "SADD", "other", "d", "c", "b", "a")
     run(ctx, "MSET", "w_a", "same", "w_b", "same", "w_c", "")
@@ -58,7 +58,7 @@ def test_equals_stand_in_the_order_of_the_elements(ctx: Context) -> None:
 
 
 @pytest.mark.parametrize("word", ["1e400", "1e-320", "nan", "x", " "])
-def test_what_c_reads_as_no_number_is_refused_and_changes_nothing(ctx: Context, word: str) -> None:
+def test_invalid_numbers_are_rejected_and_change_nothing(ctx: Context, word: str) -> None:
     run(ctx, "RPUSH", "k", 1, word)
     run(ctx, "SET", "kept", "v")
     with pytest.raises(CommandError, match="One or more scores can't be converted into double"):

@@ -1,4 +1,6 @@
-"""The keyspace as an RDB file, read again by our own reader. Whether Redis takes it: tests/integration/test_replicas.py."""
+"""Round trips of the keyspace through the RDB writer and reader. tests/integration/test_replicas.py loads such files
+into Redis.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from tests.unit.test_dump import busy
 
 
 def read(data: bytes) -> dict:
-    """(database, key) to kind, elements and deadline."""
+    """Read an RDB file into a dict from (database, key) to type, elements and deadline."""
     found: dict = {}
     for piece in RdbReader(Source(io.BytesIO(data), "file")):
         kind, elements, at_ms = found.setdefault((piece.database, piece.key), (piece.kind, [], piece.expire_at_ms))
@@ -32,20 +34,20 @@ def content(keyspace: Keyspace) -> dict:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_what_was_written_is_read_again(seed):
+def test_keyspace_round_trips(seed):
     keyspace = busy(seed, keys=500)
     data = b"".join(rdb.dump(keyspace.databases, {"raftkv-ver": "1"}))
     assert read(data) == content(keyspace)
 
 
 @pytest.mark.parametrize("size", [0, 1, 63, 64, 16_383, 16_384, 70_000])
-def test_lengths_of_every_form(size):
+def test_every_length_encoding_round_trips(size):
     keyspace = Keyspace()
     keyspace[0].set(b"k" * size, b"v" * size)
     assert read(b"".join(rdb.dump(keyspace.databases, {}))) == content(keyspace)
 
 
-def test_keys_that_are_due_are_left_out():
+def test_expired_keys_are_omitted():
     keyspace = Keyspace()
     for number in range(10):
         keyspace[0].set(b"%d" % number, b"v")
@@ -54,7 +56,7 @@ def test_keys_that_are_due_are_left_out():
     assert {key for _, key in read(b"".join(rdb.dump(keyspace.databases, {})))} == {b"5", b"6", b"7", b"8", b"9"}
 
 
-def test_a_file_comes_in_chunks_and_a_large_value_at_once():
+def test_chunks_are_bounded_except_for_a_large_value():
     keyspace = Keyspace()
     for number in range(20_000):
         keyspace[0].set(b"%d" % number, b"v" * 100)

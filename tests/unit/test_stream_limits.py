@@ -90,7 +90,7 @@ def test_ids_in_one_block_may_be_more_than_63_bits_apart(version):
 
 
 def far_apart(version, **options):
-    """The digest after a pipeline whose last two ids are more than 2**63 ms after the first."""
+    """Return the digest after a pipeline whose last two IDs are more than 2**63 ms after the first."""
     machine = StateMachine(**options)
     commands = [command.encode().split() for command in ("XADD s 1-1 f v", f"XADD s {2**63 + 5}-1 f v", "XADD s * f v")]
     machine.apply(1, header(1000, version) + b"".join(plain(0, 3, list(map(encode_command, commands)))))

@@ -1,5 +1,6 @@
-"""Streams and consumer groups as structures, against plain lists and dicts. What commands answer is compared with Redis in
-tests/differential.
+"""Tests the stream and consumer group structures against plain lists and dicts.
+
+Command replies are compared with Redis in tests/differential.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ def test_a_stream_is_a_sorted_list_of_entries(changes, low, high, count):
     assert list(loaded.digested()) == list(stream.digested())
 
 
-def test_what_is_trimmed_about_takes_whole_blocks():
+def test_approximate_trimming_removes_whole_blocks():
     stream = Stream()
     for number in range(1, 10 * BLOCK_ENTRIES + 1):
         stream.append(id_of(number, 0), [b"f", b"v"])
@@ -81,7 +82,7 @@ def test_what_is_trimmed_about_takes_whole_blocks():
     assert stream.between(ID_MIN, ID_MAX, 1)[0][0] == id_of(8 * BLOCK_ENTRIES + 1, 0)
 
 
-def test_a_damaged_stream_is_refused_or_another_one():
+def test_corrupt_stream_raises_only_expected_errors():
     stream = Stream()
     for number in range(1, 4):
         stream.append(id_of(number, 0), [b"f", b"v" * number])
@@ -90,7 +91,7 @@ def test_a_damaged_stream_is_refused_or_another_one():
     raw = stream.pack()
     for at in range(len(raw)):
         for bad in (raw[:at], raw[:at] + bytes([raw[at] ^ 0x15]) + raw[at + 1 :]):
-            with suppress(InvariantError, ValueError, KeyError, struct.error):  # what the loader of snapshots expects
+            with suppress(InvariantError, ValueError, KeyError, struct.error):  # the errors that the snapshot loader handles
                 Stream.unpack(bad)
 
 
@@ -102,14 +103,14 @@ def test_a_damaged_stream_is_refused_or_another_one():
         st.integers(0, 70_000).map(bytes),
     )
 )
-def test_listpacks_are_read_again(word):
+def test_listpack_elements_round_trip(word):
     made = packing.element(word)
     assert len(made) == packing.element_bytes(word)
     assert listpack(packing.listpack([made, packing.integer(-5), made])) == [word, b"-5", word]
 
 
-@pytest.mark.skipif(FORM != "c", reason="there is only one form")
-def test_both_forms_write_the_same_nodes():
+@pytest.mark.skipif(FORM != "c", reason="the C extension is not built")
+def test_c_and_python_write_the_same_nodes():
     texts = [
         b"",
         b"v",
@@ -179,13 +180,13 @@ def run(machine: StateMachine, index: int, stamp_ms: int, row: str) -> object:
     return reply
 
 
-def test_ids_grow_though_the_next_leader_has_an_earlier_clock():
+def test_ids_increase_when_the_next_leader_has_an_earlier_clock():
     machine = StateMachine()
     replies = [run(machine, at, stamp, "XADD s * f v") for at, stamp in enumerate((5000, 5000, 3000, 6000, 100), 1)]
     assert replies == [b"5000-0", b"5000-1", b"5000-2", b"6000-0", b"6000-1"]
 
 
-def test_idle_is_counted_from_stamps():
+def test_idle_time_uses_log_timestamps():
     machine = StateMachine()
     for index, row in enumerate(("XADD s * f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g a STREAMS s >"), 1):
         run(machine, index, 1000, row)
@@ -193,7 +194,7 @@ def test_idle_is_counted_from_stamps():
     assert run(machine, 5, 2000, "XAUTOCLAIM s g b 1000 0") == [b"0-0", [[b"1000-0", [b"f", b"v"]]], []]
 
 
-# ------------------------------------------------------------------ elsewhere
+# ------------------------------------------------------------------ snapshots and eventual databases
 def test_only_a_keyspace_that_had_a_stream_needs_a_newer_reader():
     keyspace = Keyspace()
     assert not keyspace.has_streams
@@ -211,5 +212,5 @@ def test_eventual_databases_refuse_streams(row):
     assert f"database {DATABASE} is eventual and has no streams" in str(reply)
 
 
-def test_ids_are_shown_as_redis_shows_them():
+def test_ids_are_formatted_as_in_redis():
     assert id_text(ID_MAX) == b"18446744073709551615-18446744073709551615"

@@ -1,4 +1,4 @@
-"""What a comparison with redis-server cannot show: limits that would take memory there, cost, exactness of LCS."""
+"""String cases that differential tests do not reach: size limits, running time and the exact LCS traceback."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import raftkv.commands  # noqa: F401 -- fills the table
+import raftkv.commands  # noqa: F401 -- registers the commands
 from raftkv.commands import lcs
 from raftkv.commands.args import STRING_BYTES_MAX
 from raftkv.commands.registry import Context, lookup
@@ -31,7 +31,7 @@ def run(ctx: Context, *words: bytes | str | int) -> Any:
     return lookup(argv).function(ctx, argv)
 
 
-def test_relative_times_are_added_to_the_stamp_of_the_entry(ctx: Context) -> None:
+def test_relative_times_are_added_to_the_entry_timestamp(ctx: Context) -> None:
     run(ctx, "SET", "a", "v", "EX", 10)
     run(ctx, "SET", "b", "v", "PX", 10)
     run(ctx, "SETEX", "c", 10, "v")
@@ -95,7 +95,7 @@ def test_an_expired_counter_starts_again(ctx: Context) -> None:
 
 # ------------------------------------------------------------------ LCS
 def table_walk(a: bytes, b: bytes) -> list[tuple[int, int]]:
-    """The textbook's matrix, and the way back that Redis takes."""
+    """Compute the LCS with the textbook matrix and the traceback that Redis uses."""
     rows = [[0] * (len(b) + 1) for _ in range(len(a) + 1)]
     for i, x in enumerate(a):
         for j, y in enumerate(b):
@@ -119,7 +119,7 @@ def test_the_bit_parallel_lcs_takes_the_path_of_the_matrix(a: str, b: str) -> No
     assert lcs._matches(first, second) == table_walk(first, second)
 
 
-def test_lcs_of_ten_thousand_bytes_takes_no_minute(ctx: Context) -> None:
+def test_lcs_of_ten_thousand_bytes_is_fast(ctx: Context) -> None:
     a = bytes(ord("a") + (number * number) % 7 for number in range(10_000))
     run(ctx, "MSET", "a", a, "b", a[::-1])
     started = time.perf_counter()

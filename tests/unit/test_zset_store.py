@@ -1,4 +1,4 @@
-"""The sorted set type against a model that sorts everything anew for every answer."""
+"""Tests the sorted set type against a model that re-sorts everything for each query."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SCORE_RANGES = st.builds(ScoreRange, SCORES, SCORES, st.booleans(), st.booleans(
 
 @pytest.fixture(autouse=True)
 def short_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A dozen members are then enough to split and to join chunks."""
+    """Shrink the chunks, so that a dozen members are enough to split and merge them."""
     monkeypatch.setattr(zset_module, "CHUNK", 4)
     monkeypatch.setattr(zset_module, "CHUNK_MIN", 2)
 
@@ -36,7 +36,7 @@ def in_lex(wanted: LexRange, member: bytes) -> bool:
 
 
 class AgainstSorting(RuleBasedStateMachine):
-    """Any history of changes; the index is built by whichever rule asks first, or never."""
+    """Applies random operations to a ZSet and a model. The first ordered query, if any, builds the index."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -115,7 +115,7 @@ class AgainstSorting(RuleBasedStateMachine):
 
     @rule(wanted=LEX_RANGES, reverse=st.booleans())
     def by_member_needs_no_index(self, wanted: LexRange, reverse: bool) -> None:
-        """With or without an index, whatever its chunks: the same span, also when the scores differ."""
+        """The span must not depend on whether an index exists or on its chunks, even when scores differ."""
         fresh = ZSet(reversed(self.ordered))
         assert self.zset.span_of_members(wanted, reverse=reverse) == fresh.span_of_members(wanted, reverse=reverse)
 
@@ -140,7 +140,7 @@ AgainstSorting.TestCase.settings = settings(max_examples=60, stateful_step_count
 
 
 class TestAgainstSorting(AgainstSorting.TestCase):
-    """Runs the machine."""
+    """Runs the stateful test."""
 
     @pytest.fixture(autouse=True)
     def _short_chunks(self, short_chunks: None) -> None:
@@ -179,7 +179,7 @@ def test_lexical_range_of_different_scores_is_one_run() -> None:
         (ScoreRange(1, 1, low_open=True), True),
     ],
 )
-def test_ranges_that_nothing_can_lie_in(wanted: LexRange | ScoreRange, empty: bool) -> None:
+def test_empty_ranges(wanted: LexRange | ScoreRange, empty: bool) -> None:
     assert wanted.empty is empty
 
 
@@ -204,7 +204,7 @@ def test_iteration_builds_no_index() -> None:
 
 
 def test_chunks_stay_within_their_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Removing from everywhere must not leave a long row of nearly empty chunks."""
+    """Scattered removals must not leave many nearly empty chunks."""
     monkeypatch.setattr(zset_module, "CHUNK", CHUNK)
     monkeypatch.setattr(zset_module, "CHUNK_MIN", CHUNK // 4)
     zset = ZSet((b"%06d" % at, float(at % 977)) for at in range(20 * CHUNK))

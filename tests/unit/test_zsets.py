@@ -1,4 +1,4 @@
-"""Sorted set commands: replies, errors that change nothing, and the same answers as redis-server on large sets."""
+"""Sorted set commands: replies, errors that change nothing, and agreement with redis-server on large sets."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ABC = {b"a": 1.0, b"b": 2.0, b"c": 3.0}
 
 
 def fresh(scores: dict[bytes, float] | None = None, index: int = 1) -> Context:
-    """One emptied keyspace for all tests: cheaper than a new one for each example."""
+    """Clear and reuse one shared keyspace, which is cheaper than creating one per example."""
     KEYSPACE.now_ms = 0
     KEYSPACE[0].clear()
     ctx = Context(KEYSPACE, index=index)
@@ -80,7 +80,7 @@ def test_xx_creates_no_key() -> None:
     assert not ctx.db.size
 
 
-def test_only_changes_are_announced() -> None:
+def test_only_real_changes_trigger_watches() -> None:
     ctx = fresh(ABC)
     changed: list[bytes] = []
     ctx.db.watched = changed.append
@@ -153,7 +153,7 @@ def test_pairs_where_resp3_nests(line: str, kind: type, reply: Reply) -> None:
     ["ZREM z a b c c", "ZPOPMIN z 3", "ZMPOP 1 z MAX COUNT 9", "ZREMRANGEBYRANK z 0 -1", "ZREMRANGEBYSCORE z -inf inf",
      "ZREMRANGEBYLEX z - +", "ZDIFFSTORE z 2 z z", "ZRANGESTORE z none 0 -1"],
 )  # fmt: skip
-def test_empty_set_takes_the_key_with_it(line: str) -> None:
+def test_emptying_the_set_deletes_the_key(line: str) -> None:
     ctx = fresh(ABC)
     ctx.db.set_expiry(b"z", 9_000)
     run(ctx, line)
@@ -269,8 +269,8 @@ def test_error_changes_nothing(line: str, error: str) -> None:
     )
 )
 @settings(deadline=None, max_examples=40)
-def test_answers_do_not_depend_on_history(scores: dict[bytes, float]) -> None:
-    """A replica that grew the set, served reads and one that loaded it in another order answer alike."""
+def test_replies_do_not_depend_on_history(scores: dict[bytes, float]) -> None:
+    """Replies are the same regardless of insertion order and of whether an earlier read built the index."""
     answers = []
     for order, read_first in ((list(scores), False), (sorted(scores, reverse=True), True)):
         ctx = fresh({member: scores[member] for member in order}, index=3)
@@ -294,7 +294,7 @@ def test_scan_of_a_large_set_is_complete() -> None:
     assert found == scores
 
 
-# -------------------------------------------------------------------- beside redis-server
+# -------------------------------------------------------------------- against redis-server
 GROUPS = ("hash", "sorted-set")
 LARGE = 1_500
 needs_redis = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
@@ -309,7 +309,9 @@ def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Connection]:
 
 
 def large_set_commands(rng: Random) -> list[list[bytes]]:
-    """Fill ``z`` with many scores and ``l`` with one; then ask for and change ranges of every kind."""
+    """Return commands that fill ``z`` with varied scores and ``l`` with one score, then query and modify all kinds of
+    ranges.
+    """
 
     def score() -> str:
         return rng.choice(["", "("]) + rng.choice([str(rng.randint(-5, 305)), "-inf", "+inf", "99.5"])
@@ -340,13 +342,13 @@ def large_set_commands(rng: Random) -> list[list[bytes]]:
 
 @needs_redis
 @pytest.mark.parametrize("proto", [2, 3])
-def test_large_sets_answer_like_redis(redis: Connection, proto: int) -> None:
-    """Beyond the sizes of its compact encoding, and of several chunks of our index."""
+def test_large_sets_match_redis(redis: Connection, proto: int) -> None:
+    """The sets exceed the compact encoding of Redis and span several chunks of the raftkv index."""
     compare(redis, large_set_commands(Random(proto)), proto=proto, label=f"large sorted sets, RESP{proto}")
 
 
 @needs_redis
-def test_declarations_are_those_of_redis(redis: Connection) -> None:
+def test_declarations_match_redis(redis: Connection) -> None:
     ours = [one for one in all_commands() if one.group in GROUPS]
     theirs = redis.ask([[b"HELLO", b"2"], [b"COMMAND", b"INFO", *[one.name.encode() for one in ours]]])[1]
     for one, (_, info) in zip(ours, theirs[1], strict=True):
