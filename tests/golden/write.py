@@ -1,11 +1,11 @@
 """Writes the golden files: ``python -m tests.golden.write``.
 
-One of each format version that there ever was, with what is in it beside it as JSON (``.expected``). They are never written
-again: a version that is raised gets further files, under the new number, and the old ones must stay readable
-(tests/unit/test_golden.py). So this makes only what is not there.
+There is one file for every format version ever released, with its decoded content next to it as JSON (``.expected``).
+Golden files are never rewritten. A new format version adds files, and the old ones must stay readable
+(tests/unit/test_golden.py), so this script creates only missing files.
 
-``snapshot-1-state-1`` was written before there were alarms, by this program at commit 67d302b, without the last entry;
-``snapshot-1-state-2-keys-2-streams`` by the code of commit 0d5f867.
+``snapshot-1-state-1`` was written by this script at commit 67d302b, before alarms existed, and lacks the last entry.
+``snapshot-1-state-2-keys-2-streams`` was written at commit 0d5f867.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ FILES = OsFiles()
 
 
 def entries() -> list[bytes]:
-    """From entry 1 on: one of every kind."""
+    """Return log entries 1 and up, one of every kind."""
     stamp = header(STAMP_MS)
     words = [
         (b"SET", b"text", b"value"), (b"SET", b"binary", bytes(range(256)), b"PXAT", b"1800000000123"), (b"RPUSH", b"list", b"a", b"", b"3"),
@@ -135,9 +135,9 @@ FORWARDED_BATCH = Group(FORWARDED, 0, 0, encode_group(together([b"DEL", b"text"]
 
 
 def state(*more: Group, cluster_version: int = 1) -> bytes:
-    """A dumped state after all entries that concern it, and ``more``.
+    """Return the dumped state after applying the state machine entries of :func:`entries` and then ``more``.
 
-    Under version 1 the content alone decides the format, as it did in the releases that knew no cluster version.
+    At cluster version 1 the content alone decides the format, as in the releases before cluster versions.
     """
     machine = StateMachine()
     for index, payload in enumerate(entries(), 1):
@@ -151,13 +151,13 @@ def state(*more: Group, cluster_version: int = 1) -> bytes:
 
 
 def state_version(dumped: bytes) -> int:
-    """Of what stands before the keyspace."""
+    """Return the format version in the header of a dumped state."""
     return int(msgspec.msgpack.decode(dumped[4 : 4 + int.from_bytes(dumped[:4], "big")])[0])
 
 
 # ---------------------------------------------------------------- writing
 def write_log(path: Path, *, lz4: bool, salt: int = 0) -> None:
-    """Three segments with every kind of record; ``lz4`` compresses what can be."""
+    """Write a log of three segments with every kind of record. ``lz4`` enables compression."""
     options = LogOptions(segment_bytes=8192, preallocate=False, compress_bytes_min=64 if lz4 else 0, salt=salt)
     large = header(STAMP_MS) + b"".join(plain(0, 1, [encode_command([b"SET", b"large", bytes(range(256)) * 12])]))
     with Log.open(str(path), options) as log:
@@ -197,7 +197,7 @@ def write_identity(path: Path, kind: str) -> None:
 
 
 def _set_aside_in_part(directory: DataDirectory) -> None:
-    """As a crash leaves it, before log and snapshots were moved."""
+    """Interrupt ``set_aside`` before the log and snapshots are moved, as a crash would."""
     with (
         mock.patch.object(DataDirectory, "finish_setting_aside", side_effect=InterruptedError),
         contextlib.suppress(InterruptedError),
@@ -231,7 +231,7 @@ def write_entries(path: Path) -> None:
 
 
 def write_batch(path: Path, version: int) -> None:
-    """One entry of commands. The versions differ in which there may be."""
+    """Write one batch entry with commands that are allowed from ``version`` on."""
     if version == 4:
         path.write_bytes(header(STAMP_MS, 4) + encode_group(FORWARDED_BATCH))
         return
@@ -244,7 +244,7 @@ def write_batch(path: Path, version: int) -> None:
 
 
 def write_eventual(path: Path) -> None:
-    """What a log entry and a snapshot hold, with every kind of operation: each as one line in hexadecimal."""
+    """Write an eventual log entry and snapshot with every kind of operation, each as one line of hexadecimal."""
     store = Store(bytes(range(6)), lambda: STAMP_MS)
     store.format = raftkv.eventual.saved.VERSION
     store.open(1)
@@ -270,7 +270,7 @@ def write_eventual(path: Path) -> None:
 
 # ---------------------------------------------------------------- reading
 def read_log(path: Path) -> Any:
-    """Every record, with what it says; what a start goes on with is read by the test."""
+    """Decode every record of a log. The test checks the recovered state separately."""
     found = []
     for name, one, body in records(str(path), FILES):
         row: dict[str, Any] = {
@@ -406,19 +406,19 @@ READERS = {
     "progress": read_progress,
     "batch": lambda path: explain(path.read_bytes(), 1),
 }
-"""By the first word of a golden file's name."""
+"""The reader for each golden file, keyed by the first word of its name."""
 
 
 def current() -> Iterator[tuple[str, Any]]:
-    """(name, how it is written) of what the program writes today."""
-    # A log without a salt is one of format 1 today, too.
+    """Yield (file name, writer function) for each format that the current code writes."""
+    # A log without a salt is still written in format 1.
     yield "log-1", lambda path: write_log(path, lz4=False)
     yield "log-1-lz4", lambda path: write_log(path, lz4=True)
     log = persistence.segment.FORMAT_VERSION
     yield f"log-{log}", lambda path: write_log(path, lz4=False, salt=0x5A17 << 40)
     yield f"log-{log}-lz4", lambda path: write_log(path, lz4=True, salt=0x5A17 << 40)
     yield f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}", write_snapshot
-    # Newer forms of a state, and format 2 of an identity, are written only where they say what others cannot.
+    # Newer state formats, and identity format 2, are written only when the content requires them.
     room = Group(ALARM, 0, 1, encode_command([b"CLEAR", b"n2", b"NOSPACE"]))
     waits = asking(b"n1/0123", 7, 1, 1500, 0, [b"BLPOP", b"queue", b"other", b"1.5"])
     taken = asking(b"n1/0123", 8, 3, 0, 0, [b"BRPOP", b"list", b"0"])
@@ -433,7 +433,7 @@ def current() -> Iterator[tuple[str, Any]]:
         yield name, lambda path, more=more, one=cluster_version: write_snapshot(path, *more, cluster_version=one)
     streams = together(*(row.encode().split() for row in STREAM))
     name = f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-2"
-    yield name, lambda path: write_snapshot(path, streams)  # it has none: the alarm refuses them
+    yield name, lambda path: write_snapshot(path, streams)  # has no streams: the alarm rejects the commands
     yield f"{name}-streams", lambda path: write_snapshot(path, room, streams)
     yield (
         f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-{raftkv.store.dump.VERSION}",

@@ -1,4 +1,4 @@
-"""The disk of a node of a real cluster: put on another file system, filled up, asked about."""
+"""Helpers that move a real node's data to another file system, fill its disk, and query its disk status."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ def log_of(cluster: Any, place: int) -> str:
 
 
 def ended(cluster: Any, place: int) -> int:
-    """Waits for the process to end by itself; its exit code."""
+    """Wait for the node's process to exit by itself, and return its exit code."""
     return wait_until(lambda: (cluster.processes[place].poll(),) if cluster.processes[place].poll() is not None else None,
                       "the process ends", 30.0)[0]  # fmt: skip
 
 
 def move_to(cluster: Any, place: int, disk: Path) -> None:
-    """The node's data directory, which is down, is on that file system from now on."""
+    """Move a stopped node's data directory to the file system mounted at ``disk``."""
     data = cluster.members[place].data
     shutil.move(data, disk / "data")
-    subprocess.run(["sync", "-f", str(disk)], check=True)  # as the node itself had done
+    subprocess.run(["sync", "-f", str(disk)], check=True)  # the node had synced these files too
     data.symlink_to(disk / "data", target_is_directory=True)
 
 
 def fill_up(disk: Path, *, leave: int = 0) -> Path:
-    """A file that takes all of the free space but ``leave`` bytes, though the node may write meanwhile."""
+    """Create a file that leaves only ``leave`` bytes free, even if the node is writing at the same time."""
     ballast = disk / "ballast"
 
     def taken() -> bool:
@@ -50,7 +50,7 @@ def info(cluster: Any, place: int) -> dict[str, str]:
 
 
 def delete_much(cluster: Any, place: int, count: int) -> None:
-    """Deletions that take four kilobytes of the log each."""
+    """Send ``count`` DEL commands that each take 4 KB of log space."""
     with cluster.connect(place) as client:
         for number in range(count):
             assert client.call(b"DEL", b"%04000d" % number) == 0

@@ -1,7 +1,7 @@
-"""Backups of real clusters while they are written to, and new clusters made of them.
+"""Backs up real clusters under write load, and restores the backups as new clusters.
 
-Every writer writes its keys in order, one after the other was acknowledged: the state after any entry holds of each
-writer a prefix, with all that was acknowledged before that entry.
+Each writer writes its keys in order and waits for each acknowledgement. The state at any entry therefore holds a prefix
+of each writer's keys, including all those acknowledged before that entry.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Writers:
 
 
 def run(*words: object, code: int = 0) -> Any:
-    """``raftkv WORDS`` in this process."""
+    """Run ``raftkv`` with the given arguments in this process, and check its exit code."""
     done = CliRunner().invoke(app, [*map(str, words)])
     assert done.exit_code == code, (done.output, done.exception)
     return done
@@ -71,7 +71,7 @@ def asked(cluster: Any, place: int) -> list[object]:
 
 
 def assert_prefixes(cluster: Any, place: int, least: list[int], most: list[int]) -> None:
-    """Of each writer all up to some number, which is between the two."""
+    """Check that each writer's keys form a prefix whose length lies between ``least`` and ``most``."""
     with cluster.connect(place) as connection:
         for number, (low, high) in enumerate(zip(least, most, strict=True)):
             names = [f"w{number}:{value}" for value in range(1, high + 2)]
@@ -83,7 +83,7 @@ def assert_prefixes(cluster: Any, place: int, least: list[int], most: list[int])
 
 
 def emptied(make_cluster: Any, nodes: int) -> Any:
-    """Places for a cluster: nothing runs, nothing is stored."""
+    """Return a stopped cluster without data directories, to restore into."""
     cluster = make_cluster(nodes=nodes, wait=False)
     cluster.kill(*range(nodes))
     for member in cluster.members:
@@ -93,7 +93,7 @@ def emptied(make_cluster: Any, nodes: int) -> Any:
 
 @pytest.fixture
 def backed_up(shared_cluster: Any, tmp_path: Path) -> Any:
-    """(cluster, file, what the backup says, acknowledged before, acknowledged after); taken from a follower under load."""
+    """Back up a follower under load. Return (cluster, file, backup info, writes acknowledged before and after)."""
     cluster = shared_cluster
     writers = Writers(cluster, cluster.leader())
     cluster.wait_until(lambda: min(writers.acknowledged) > 50, "writes")
@@ -132,7 +132,7 @@ def test_a_backup_of_a_follower_under_load_becomes_a_cluster(backed_up, make_clu
         assert connection.ask("GET", "counter") == b"1"
 
 
-def test_three_nodes_restored_alike_are_one_cluster(backed_up, make_cluster):
+def test_three_nodes_restored_from_the_same_backup_form_one_cluster(backed_up, make_cluster):
     _, file, said, before, after = backed_up
     new = emptied(make_cluster, 3)
     peers = ",".join(f"{one.node_id}=127.0.0.1:{one.peer_port}" for one in new.members)
@@ -168,7 +168,7 @@ def archive_fields(cluster: Any) -> dict[str, str]:
 
 
 def write(cluster: Any, low: int, high: int) -> None:
-    """``n:<i>`` for each number, one entry each, acknowledged."""
+    """Write the keys ``n:<low>`` up to ``n:<high - 1>``, one log entry each."""
     with cluster.connect(0) as connection:
         for number in range(low, high):
             assert connection.ask("SET", f"n:{number}", number) == "OK"
@@ -180,7 +180,7 @@ def restart_after_kill(cluster: Any) -> None:
     cluster.wait_ready()
 
 
-def test_an_archive_goes_back_to_any_index_and_time_over_kills(make_cluster, tmp_path):
+def test_an_archive_restores_to_any_index_or_time_across_kills(make_cluster, tmp_path):
     archive = tmp_path / "archive"
     cluster = make_cluster(
         nodes=1, archive_dir=archive, archive_file_s=1, archive_file_bytes="4kb", segment_bytes="1mb"
@@ -206,7 +206,7 @@ def test_an_archive_goes_back_to_any_index_and_time_over_kills(make_cluster, tmp
         "0",
         "1",
     )
-    # A base is a job of its own, which can follow the one that wrote the last entries.
+    # A base backup is a separate job, which may run after the last entries are written.
     cluster.wait_until(lambda: int(archive_fields(cluster)["archive_base_index"]) > 0, "a base in the archive")
     cluster.stop(0)
 

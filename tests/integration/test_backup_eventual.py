@@ -17,7 +17,7 @@ from tests.integration.test_eventual import BUGS, clients, wait_served
 
 
 def readiness(cluster, place, path="/ready/eventual"):
-    """(status, reason); status 0 while nothing listens."""
+    """Return the readiness endpoint's (status, reason). The status is 0 while the port is closed."""
     try:
         with closing(HTTPConnection("127.0.0.1", cluster.http_ports[place], timeout=30)) as connection:
             connection.request("GET", path)
@@ -106,7 +106,7 @@ def test_a_backup_has_every_members_writes_and_becomes_a_cluster(make_cluster, t
     assert as_json("backup", *asked(new, 0), "-o", tmp_path / "stale", "--stale")["eventual"]["missing"] == "n2"
 
 
-def test_a_quarantined_key_costs_a_backup_only_that_key(make_cluster, tmp_path):
+def test_a_backup_omits_only_the_quarantined_key(make_cluster, tmp_path):
     cluster = make_cluster(1, start=False, eventual="1")
     cluster.patches[0] = BUGS
     cluster.start(0)

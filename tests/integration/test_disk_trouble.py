@@ -1,4 +1,6 @@
-"""Real nodes on disks that fail: what clients are told, how the process ends, and that nothing acknowledged is lost."""
+"""Real nodes on failing disks: the replies that clients get, how the process exits, and that no acknowledged write is
+lost.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ def disk(tmp_path):
 
 
 def write(cluster: Any, place: int, count: int) -> int:
-    """Set so many keys at one node; how many it acknowledged before the first error."""
+    """Set ``count`` keys on one node, and return how many were acknowledged before the first error."""
     with cluster.connect(place) as client:
         for number in range(count):
             if client.call(b"SET", b"key:%d" % number, b"%d" % number) != "OK":
@@ -35,7 +37,7 @@ def write(cluster: Any, place: int, count: int) -> int:
     return count
 
 
-def test_a_node_whose_log_cannot_be_synced_ends_and_recovers(make_cluster, disk):
+def test_a_node_whose_log_cannot_be_synced_exits_and_recovers(make_cluster, disk):
     cluster = make_cluster(nodes=1)
     cluster.kill(0)
     cluster.start_patched(0, disk.patch)
@@ -49,7 +51,7 @@ def test_a_node_whose_log_cannot_be_synced_ends_and_recovers(make_cluster, disk)
 
 
 def assert_ends(cluster: Any, reason: str) -> None:
-    """The only node answers a write as in doubt, for this reason, and its process ends to be started again."""
+    """Check that the single node replies UNKNOWN with ``reason`` to a write, and exits with EXIT_DISK."""
     with cluster.connect(0) as client:
         answer = client.call(b"SET", b"late", b"1")
     assert isinstance(answer, ErrorText)
@@ -60,7 +62,7 @@ def assert_ends(cluster: Any, reason: str) -> None:
 
 
 def assert_recovered(cluster: Any) -> None:
-    """All that was acknowledged is there, and it goes on."""
+    """Check that the acknowledged writes are present and that the node accepts new ones."""
     cluster.wait_ready()
     with cluster.connect(0) as client:
         assert [client.call(b"GET", b"key:%d" % number) for number in (0, 99)] == [b"0", b"99"]
@@ -69,7 +71,7 @@ def assert_recovered(cluster: Any) -> None:
 
 @pytest.fixture
 def ext4(mounts, tmp_path):
-    """``ext4()`` mounts a file system of its own; ``ext4()`` again unmounts, checks and mounts it anew."""
+    """Return a function that mounts a fresh ext4 file system. Calling it again unmounts, checks and remounts it."""
     if shutil.which("mkfs.ext4") is None:
         pytest.skip("there is no mkfs.ext4 here")
     image = tmp_path / "image"
@@ -88,7 +90,7 @@ def ext4(mounts, tmp_path):
 
 
 def test_a_file_system_that_the_kernel_made_read_only(ext4, make_cluster):
-    """For real: ext4 gives up, as after an error of its device, and is checked and mounted again."""
+    """Abort a real ext4 file system, as a device error would, then check and remount it."""
     disk = ext4()
     cluster = make_cluster(nodes=1, segment_bytes=MIB, disk_reserve_bytes=MIB, disk_low_bytes=0)
     cluster.kill(0)
@@ -128,7 +130,7 @@ def test_a_leader_whose_file_system_becomes_read_only_is_replaced(ext4, make_clu
 
 
 # ---------------------------------------------------------------------- full
-def test_a_full_member_makes_the_cluster_refuse_what_takes_space_and_nothing_else(small_disk, make_cluster):
+def test_a_full_member_makes_the_cluster_reject_only_writes_that_need_space(small_disk, make_cluster):
     sizes = {"segment_bytes": MIB, "disk_reserve_bytes": 2 * MIB, "disk_low_bytes": MIB, "disk_high_bytes": 2 * MIB}
     cluster = make_cluster(**sizes, log_retain_bytes=0)
     place = cluster.follower()
@@ -153,7 +155,7 @@ def test_a_full_member_makes_the_cluster_refuse_what_takes_space_and_nothing_els
         answer = client.call(b"SET", b"more", b"1")
         assert str(answer).startswith(f"NOSPACE the disk of {full} is full (")
         assert client.call(*session, b"1", b"0", b"INCR", b"counted") == 1, (
-            "it was done, whatever a new one is answered"
+            "a retry gets the original reply despite the alarm"
         )
         assert str(client.call(*session, b"2", b"0", b"INCR", b"counted")).startswith("NOSPACE")
         assert client.call(b"GET", b"key:1") == b"1"
@@ -165,7 +167,7 @@ def test_a_full_member_makes_the_cluster_refuse_what_takes_space_and_nothing_els
         early.close()
     delete_much(cluster, other, 800)
     assert cluster.processes[place].poll() is None, log_of(cluster, place)
-    # Looked at every second; more was written than the prepared segments hold.
+    # The disk is polled every second. More was written than the preallocated segments hold.
     wait_until(lambda: info(cluster, place)["disk_reserve_bytes"] == "0", "the reserve is spent")
     print("\n".join(line for line in log_of(cluster, place).splitlines() if "snapshot" in line or "alarm" in line))
 
@@ -177,7 +179,7 @@ def test_a_full_member_makes_the_cluster_refuse_what_takes_space_and_nothing_els
     cluster.wait_converged()
 
 
-def test_a_node_without_any_space_ends_and_loses_nothing(small_disk, make_cluster):
+def test_a_node_without_any_space_exits_and_loses_nothing(small_disk, make_cluster):
     sizes = {"segment_bytes": MIB, "disk_reserve_bytes": 0, "disk_low_bytes": 0, "disk_high_bytes": 0}
     cluster = make_cluster(nodes=1, **sizes)
     cluster.kill(0)
@@ -203,7 +205,7 @@ def test_a_node_without_any_space_ends_and_loses_nothing(small_disk, make_cluste
 
 
 # ---------------------------------------------------------------------- stalled
-def test_a_leader_whose_disk_stalls_hands_over(make_cluster, disk):
+def test_a_leader_whose_disk_stalls_transfers_leadership(make_cluster, disk):
     cluster = make_cluster()
     place = cluster.follower()
     cluster.kill(place)
@@ -213,7 +215,7 @@ def test_a_leader_whose_disk_stalls_hands_over(make_cluster, disk):
     with cluster.connect(cluster.leader()) as client:
         assert client.call(b"RAFT.TRANSFER", node.encode()) == "OK"
     assert cluster.leader() == place
-    time.sleep(REST_S)  # no condition to wait for: a new leader hands nothing over for so long
+    time.sleep(REST_S)  # no condition to wait for: a new leader does not transfer leadership for this long
     other = cluster.follower()
     assert write(cluster, other, 10) == 10
     disk.does("stall-sync")
@@ -224,19 +226,19 @@ def test_a_leader_whose_disk_stalls_hands_over(make_cluster, disk):
         assert answers[1:] == ["OK"] * 9
         assert reader.call(b"READ", b"LOCAL") == "OK"
         assert reader.call(b"GET", b"key:1") in {b"1", b"new"}, "its event loop does not wait for the disk"
-        wait_until(lambda: int(info(cluster, place)["disk_wait_ms"]) > 2000, "it says how long it waits")
-    wait_until(lambda: (cluster.status(other) or {}).get("leader_id") not in {"", node, None}, "another one leads")
+        wait_until(lambda: int(info(cluster, place)["disk_wait_ms"]) > 2000, "INFO reports the stall")
+    wait_until(lambda: (cluster.status(other) or {}).get("leader_id") not in {"", node, None}, "another node leads")
     disk.works()
     wait_until(lambda: (cluster.status(place) or {}).get("leader_id") not in {"", node, None}, "it follows again")
     cluster.wait_ready()
     cluster.wait_converged()
     wait_until(
-        lambda: "the disk answers again" in log_of(cluster, place), "it says so, within a round of its housekeeping"
+        lambda: "the disk is responding again" in log_of(cluster, place), "the log reports the recovery"
     )
 
     disk.does("stall-sync")
     with cluster.connect(other) as client:
-        assert client.call(b"SET", b"key", b"newer") == "OK", "a follower's disk holds up nobody"
+        assert client.call(b"SET", b"key", b"newer") == "OK", "a follower's disk does not delay writes"
     wait_until(lambda: int(info(cluster, place)["disk_wait_ms"]) > 2000, "it stalls again")
     cluster.processes[place].terminate()
-    assert ended(cluster, place) == EXIT_DISK, "it does not wait for the disk in order to end"
+    assert ended(cluster, place) == EXIT_DISK, "the node exits without waiting for the disk"

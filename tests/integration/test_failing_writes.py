@@ -1,7 +1,7 @@
-"""A write or a sync of the log that fails, at a chosen call: real processes, whose disk then does not have what the file shows.
+"""Fails a chosen write or sync of the log in real processes, so that the page cache and the disk disagree.
 
-Failure classes (see chaos/): a failed sync that is tried again and believed, a record that was acknowledged although its
-write failed, a restart that takes over pages which never reach the disk, a half written record in the way of the next.
+The bugs targeted are: trusting a retried sync, acknowledging a record whose write failed, a restart that trusts pages
+which never reach the disk, and a half-written record that blocks the next one.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ PAD_BYTES = 100_000
 
 
 def pad(cluster: Any, place: int) -> None:
-    """A megabyte of log: a compaction follows, which syncs the log as a whole."""
+    """Write a megabyte of log to trigger a compaction, which syncs the whole log file."""
     try:
         with cluster.connect(place) as client:
             for number in range(12):
                 client.ask("SET", f"pad{number}", secrets.token_bytes(PAD_BYTES))
     except (OSError, RaftKVError):
-        pass  # struck
+        pass  # the fault fired
 
 
 def ends_of(cluster: Any, power: Power, place: int, what: str) -> None:
-    """The node meets ``what`` under the load, and ends because of it."""
+    """Inject the failure ``what`` under load, and check that the node exits because of it."""
     process = cluster.processes[place]
     began = len(log_of(cluster, place))
     power.fail(what)
@@ -51,7 +51,7 @@ def ends_of(cluster: Any, power: Power, place: int, what: str) -> None:
     print(f"\n{what}: {power.struck()}", end="")
 
 
-def test_members_end_one_after_the_other_and_the_cluster_goes_on(powered, load_on):
+def test_members_exit_one_after_another_and_the_cluster_stays_available(powered, load_on):
     cluster, powers = powered(3)
     cluster.start_all()
     cluster.wait_ready()
@@ -73,12 +73,14 @@ def test_members_end_one_after_the_other_and_the_cluster_goes_on(powered, load_o
     powers[place].fail(f"3 short {WRITE}")
     wait_until(powers[place].struck, "a short write", STRUCK_WITHIN_S)
     load.wait_acknowledged(50)
-    assert cluster.processes[place].poll() is None, "a short write is gone on with"
+    assert cluster.processes[place].poll() is None, "the node continues after a short write"
     print(f"\n{describe(judge(cluster, load))}")
 
 
-def test_a_node_alone_believes_no_page_that_its_disk_may_not_have(powered, load_on):
-    """It comes back, sees what never got to the disk, goes on, and loses its power: nobody else could help it."""
+def test_a_single_node_does_not_trust_pages_that_may_not_be_on_disk(powered, load_on):
+    """The node restarts with unwritten pages in the cache, continues, and then loses power, with no peer to recover
+    from.
+    """
     cluster, (power,) = powered(1)
     cluster.start_all()
     cluster.wait_ready()

@@ -1,4 +1,4 @@
-"""WAITAOF, SYNC, COMPACT and Redis' words for snapshots on real nodes; and a Redis that takes a node for its master."""
+"""WAITAOF, SYNC, COMPACT and Redis's snapshot commands on real nodes."""
 
 from __future__ import annotations
 
@@ -47,18 +47,18 @@ def test_waitaof_syncs_what_the_setting_leaves_to_the_operating_system(make_clus
         assert client.do("WAITAOF", 0, 99, 0) == ("array", [("integer", 1), ("integer", 2)])
         assert all(synced(cluster, place) >= index for place in range(3))
 
-        # in a transaction nobody waits, and what is not known is not claimed
+        # Inside a transaction the commands do not block, and report only what is known.
         assert other.call("MULTI") == "OK"
         for words in (("SET", "a", 2), ("WAITAOF", 1, 1, 0), ("WAIT", 1, 0)):
             assert other.call(*words) == "QUEUED"
         assert other.call("EXEC") == ["OK", [0, 0], 1]
 
-        # one of three answers nobody
+        # One of the three nodes is unresponsive.
         cluster.pause(third)
         other.call("SET", "a", 3)
         began = time.monotonic()
         assert other.call("WAITAOF", 1, 2, 2000) == [1, 1]
-        assert time.monotonic() - began > 1.99  # a loop's timer counts from the start of its turn, in milliseconds
+        assert time.monotonic() - began > 1.99  # the timer counts whole milliseconds from the start of the loop iteration
         assert client.do("CONFIG", "SET", "timeout", 1) == OK
         sent = time.monotonic()
         client.send(b"WAITAOF 1 2 0\r\nGET a\r\n")
@@ -76,7 +76,7 @@ def test_waitaof_syncs_what_the_setting_leaves_to_the_operating_system(make_clus
         assert client.read() == OK
         wait_until(lambda: info(cluster, follower, "clients")["blocked_clients"] == "1", "a blocked client")
     wait_until(
-        lambda: info(cluster, follower, "clients")["blocked_clients"] == "0", "nobody waits for a client that left"
+        lambda: info(cluster, follower, "clients")["blocked_clients"] == "0", "the disconnected client is no longer blocked"
     )
     cluster.resume(third)
 
@@ -129,7 +129,7 @@ def test_sync_and_compact_on_one_node_and_on_all(make_cluster):
     assert cluster.wait_converged() == before
 
 
-def test_a_snapshot_that_was_removed_is_written_anew_before_the_log_is_cut(make_cluster, wait_until):
+def test_a_deleted_snapshot_is_rewritten_before_the_log_is_compacted(make_cluster, wait_until):
     cluster = make_cluster(nodes=1, segment_bytes="1mb", log_retain_bytes=0)
     values = [os.urandom(32 * 1024) for _ in range(60)]
     with cluster.connect(0) as client:
@@ -154,7 +154,7 @@ def test_a_snapshot_that_was_removed_is_written_anew_before_the_log_is_cut(make_
 
 
 # ---------------------------------------------------------------- CLIENT LIST
-def test_client_list_knows_the_last_command_of_every_way(shared_cluster):
+def test_client_list_shows_the_last_command_for_every_execution_path(shared_cluster):
     with wire(shared_cluster, 0) as client, wire(shared_cluster, 0) as watcher:
         me = client.do("CLIENT", "ID")[1]
         for words, shown in (

@@ -1,7 +1,7 @@
-"""Power cuts, and kills at a chosen file operation: real processes on the real file system, of which only what was synced survives.
+"""Power cuts and kills at chosen file operations, with real processes and a file system that keeps only synced data.
 
-Failure classes (see chaos/): acked before fsync, a name that was not synced, a sync of the wrong file or of a part of it,
-compaction before the snapshot is durable, unreadable leftovers of a start, a roll or a snapshot that was interrupted.
+The bugs targeted are: acknowledging before fsync, an unsynced directory entry, syncing the wrong file or only part of
+it, compacting before the snapshot is durable, and unreadable leftovers of an interrupted start, rollover or snapshot.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ STRUCK_WITHIN_S = 60.0
 
 
 def fill(cluster: Any, rng: Random) -> None:
-    """A megabyte of log, as far as the node lives."""
+    """Write a megabyte of log, stopping early if the node dies."""
     try:
         with cluster.connect(0) as client:
             for number in range(12):
                 client.ask("SET", f"pad{number}", rng.randbytes(PAD_BYTES))
     except (OSError, RaftKVError):
-        pass  # struck; or not serving yet
+        pass  # killed, or not serving yet
 
 
 # ---------------------------------------------------------------- all at once
@@ -41,7 +41,7 @@ OsFiles.fsync_dir = lambda self, path: None
 
 
 def outage(cluster: Any, powers: list[Power], load: Any) -> None:
-    """Every node loses its power under the load, and gets it back."""
+    """Cut the power of all nodes under load, and restart them."""
     cluster.kill(*range(len(powers)))
     for power in powers:
         power.cut()
@@ -65,7 +65,7 @@ def test_power_of_all_nodes_at_once(powered, load_on):
     print(f"\n{describe(judge(cluster, load))}")
 
 
-def test_without_syncs_the_same_loses_acknowledged_writes(powered, load_on):
+def test_a_power_cut_without_fsync_loses_acknowledged_writes(powered, load_on):
     cluster, powers = powered(3, fsync="no")
     cluster.start_all()
     cluster.wait_ready()
@@ -74,7 +74,7 @@ def test_without_syncs_the_same_loses_acknowledged_writes(powered, load_on):
     assert violations(cluster, load), "nothing was synced and nothing is lost: the power did not go"
 
 
-def test_planted_directories_that_are_not_synced_are_seen(powered, load_on):
+def test_an_injected_missing_directory_sync_is_detected(powered, load_on):
     cluster, powers = powered(1)
     cluster.start_patched(0, SKIPS_DIRECTORIES)
     cluster.wait_ready()
@@ -98,7 +98,7 @@ UNDER_LOAD = [
 
 
 def strike(cluster: Any, power: Power, where: str, rng: Random, *, cut: bool) -> str:
-    """Start node 0, which dies at ``where``; the call that was hit."""
+    """Start node 0, wait for it to be killed at the call that matches ``where``, and return that call."""
     cluster.variables[0] = power.environment(where)
     cluster.start(0)
     process = cluster.processes[0]
@@ -119,7 +119,7 @@ def strike(cluster: Any, power: Power, where: str, rng: Random, *, cut: bool) ->
 
 
 def struck_again_and_again(powered: Any, load_on: Any, first: list[str], later: list[str], *, cuts: list[bool]) -> None:
-    """A node alone, which nobody helps, dies at one call after the other; the history is judged."""
+    """Kill a single node at each of the given calls in turn, and check the resulting history."""
     cluster, (power,) = powered(1)
     rng, cut = Random(1), itertools.cycle(cuts)
     for where in first:
@@ -136,7 +136,7 @@ def struck_again_and_again(powered: Any, load_on: Any, first: list[str], later: 
     print(f"\n{describe(judge(cluster, load, patient=False))}")
 
 
-def test_struck_at_starts_rolls_snapshots_and_compactions(powered, load_on):
+def test_crashes_during_starts_rollovers_snapshots_and_compactions(powered, load_on):
     struck_again_and_again(powered, load_on, FIRST_START, UNDER_LOAD, cuts=[True, False])
 
 
@@ -159,11 +159,11 @@ MORE_SITES = [
 
 @pytest.mark.soak
 @pytest.mark.parametrize("cut", [False, True], ids=["killed", "power"])
-def test_struck_at_every_call_of_a_start(powered, load_on, cut):
+def test_crashes_at_every_call_of_a_start(powered, load_on, cut):
     struck_again_and_again(powered, load_on, ALL_OF_A_START, ALL_OF_A_START, cuts=[cut])
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("cut", [False, True], ids=["killed", "power"])
-def test_struck_at_every_kind_of_call(powered, load_on, cut):
+def test_crashes_at_every_kind_of_call(powered, load_on, cut):
     struck_again_and_again(powered, load_on, FIRST_START, UNDER_LOAD + MORE_SITES, cuts=[cut])

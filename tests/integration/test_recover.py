@@ -1,7 +1,7 @@
-"""Loss of quorum, with real processes: two of three nodes and their data are gone under load, and the third goes on.
+"""Loss of quorum with real processes: two of three nodes lose their data under load, and the third is recovered.
 
-Every writer writes its keys in order, so what a survivor holds of each writer is a prefix: all that was acknowledged if
-it led, and at least what it had applied before if it followed.
+Each writer writes its keys in order, so the survivor holds a prefix of them. A former leader has all acknowledged
+writes. A former follower has at least those that it had applied.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def recover(cluster: Any, place: int, *words: str) -> subprocess.CompletedProces
 
 
 def start_as(cluster: Any, place: int, *words: str, peers: bool = True) -> None:
-    """Start a node with further words: what an operator adds to the command that he had."""
+    """Start a node with extra flags added to its usual command line."""
     member = cluster.members[place]
     if peers:
         cluster.processes[place] = spawn(member, cluster.members, words, cluster.env)
@@ -69,7 +69,7 @@ def start_as(cluster: Any, place: int, *words: str, peers: bool = True) -> None:
 
 
 def prefix_of(connection: Any, number: int) -> int:
-    """How many keys of a writer are there; none may be missing in between."""
+    """Return how many of a writer's keys exist, checking that they form a prefix."""
     there = 0
     while (value := connection.ask("GET", f"w{number}:{there + 1}")) is not None:
         assert int(value) == there + 1
@@ -80,7 +80,7 @@ def prefix_of(connection: Any, number: int) -> int:
 
 
 def lose_the_others(cluster: Any, survivor: int, wait_until: Any) -> tuple[Writers, list[int], str]:
-    """Load, then the end of all but one: (writers, acknowledged and everywhere before the end, a session)."""
+    """Kill the cluster under load. Return (writers, counts known to be on the survivor's disk, a session id)."""
     with cluster.connect(survivor) as connection:
         session = connection.ask("RAFT.SESSION", "OPEN")
         assert connection.ask("RAFT.SESSION", "RUN", session, 1, 0, "INCR", "visits") == 1
@@ -97,7 +97,7 @@ def lose_the_others(cluster: Any, survivor: int, wait_until: Any) -> tuple[Write
 
 
 @pytest.mark.parametrize("role", ["leader", pytest.param("follower", marks=pytest.mark.soak)])
-def test_a_survivor_goes_on_with_all_it_has(cluster, wait_until, role):
+def test_a_survivor_forms_a_new_cluster_with_all_its_data(cluster, wait_until, role):
     survivor = cluster.leader() if role == "leader" else cluster.follower()
     me = cluster.members[survivor].node_id
     others = [place for place in range(3) if place != survivor]
@@ -151,7 +151,7 @@ def assert_all_is_there(
 def old_members_stay_outside(
     cluster: Any, survivor: int, place: int, old_data: Path, old_id: str, wait_until: Any
 ) -> None:
-    """Neither with the old settings nor with the new id does an old directory get in."""
+    """Check that an old member's directory cannot join, with either its old settings or the new cluster id."""
     member, new_node = cluster.members[place], cluster.members[survivor].node_id
     shutil.copytree(old_data, member.data)
     start_as(cluster, place)
@@ -172,14 +172,14 @@ def grow(cluster: Any, survivor: int, places: list[int], wait_until: Any) -> Non
         start_as(cluster, place, "--join", "--cluster-id", NEW, peers=False)
         with cluster.connect(survivor) as connection:
             words = ("RAFT.ADD", member.node_id, f"127.0.0.1:{member.peer_port}")
-            # The node before may know that it votes a moment before that is committed.
+            # The previous node may see itself as a voter just before that change is committed.
             wait_until(lambda ask=connection.call, words=words: ask(*words) == "OK", f"{member.node_id} is added")
         wait_until(lambda place=place: votes(cluster, place), f"{member.node_id} votes")
     cluster.wait_ready()
 
 
 def votes(cluster: Any, place: int) -> bool:
-    """Whether the node says itself that it is a voter."""
+    """Return whether the node reports itself as a voter."""
     try:
         with cluster.connect(place) as connection:
             nodes = connection.ask("RAFT.NODES")

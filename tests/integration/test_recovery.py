@@ -1,4 +1,6 @@
-"""A node that takes its time to recover: it answers, says how far it is, can be stopped, and hands over who waited."""
+"""A node with a slow startup recovery responds, reports progress, can be stopped, and then serves waiting
+connections.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,7 @@ def _http(port: int, path: str) -> tuple[int, dict] | None:
 
 @pytest.fixture
 def held(make_cluster, tmp_path):
-    """A node with a snapshot and a log behind it that stays in the middle of its recovery until the gate opens."""
+    """A node with a snapshot and a log, paused in the middle of recovery until the gate file exists."""
     cluster = make_cluster(nodes=1)
     with cluster.connect(0) as client:
         for number in range(100):
@@ -65,7 +67,7 @@ def _is_loading(port: int) -> bool:
     return recovery.get("phase") == "snapshot" and recovery["done"] > 0
 
 
-def test_it_answers_while_it_recovers_and_then_serves_those_who_waited(held):
+def test_a_node_responds_during_recovery_and_then_serves_the_same_connections(held):
     cluster, gate = held
     status, body = _http(cluster.http_ports[0], "/ready")
     assert (status, body["recovery"]["phase"]) == (503, "snapshot")
@@ -83,7 +85,7 @@ def test_it_answers_while_it_recovers_and_then_serves_those_who_waited(held):
     assert '"recovered"' in cluster.log(0) or " recovered " in cluster.log(0)
 
 
-def test_it_can_be_told_to_stop_meanwhile(held):
+def test_a_node_can_be_stopped_during_recovery(held):
     cluster, _ = held
     process = cluster.processes[0]
     process.send_signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""Damaged logs, with real processes: a member that has lost a part of what it held is taken back, and nothing is lost."""
+"""Corrupt logs with real processes: a member that lost data is readmitted, and no acknowledged write is lost."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.integration.judging import judge
 
 ROOT = Path(__file__).resolve().parents[2]
 BITS = 3
-"""Bytes at the end of a record."""
+"""The number of bytes corrupted at the end of a record."""
 
 
 def header_of(path: Path) -> SegmentHeader:
@@ -26,7 +26,7 @@ def header_of(path: Path) -> SegmentHeader:
 
 
 def damage_log(cluster: Any, place: int, share: float = 0.5) -> tuple[Path, int]:
-    """Turn some bits of a node's log, ``share`` of what a later round or segment vouches for; the file, and where the record begins."""
+    """Corrupt a record that is provably durable, at fraction ``share`` of the log. Return its file and offset."""
     found: list[tuple[Path, Record]] = []
     for path in sorted(cluster.members[place].data.glob("log/*.wal")):  # a first one may be short: see Writer.write
         records = list(walk(memoryview(path.read_bytes()), header_of(path).marker))
@@ -43,7 +43,7 @@ def damage_log(cluster: Any, place: int, share: float = 0.5) -> tuple[Path, int]
 
 
 def write_in_rounds(cluster: Any, count: int) -> None:
-    """``count`` writes, each of which every node has applied before the next: a late follower does not get two in one round."""
+    """Write ``count`` keys, waiting for all nodes after each, so that every write has its own sync round everywhere."""
     with cluster.connect(cluster.leader()) as connection:
         for number in range(count):
             connection.ask("SET", f"k{number}", number)
@@ -76,7 +76,7 @@ def disk_of(member: Any) -> str:
     return str(json.loads((member.data / "identity").read_text())["disk_id"])
 
 
-def test_a_damaged_member_is_taken_back_by_itself(cluster, load_on, wait_until):
+def test_a_damaged_member_is_readmitted_automatically(cluster, load_on, wait_until):
     load = load_on(cluster)
     victim = cluster.leader()
     member = cluster.members[victim]
@@ -101,9 +101,9 @@ def test_a_damaged_member_is_taken_back_by_itself(cluster, load_on, wait_until):
 
 
 def its_former_disk_stays_outside(cluster: Any, victim: int, aside: Path, wait_until: Any) -> None:
-    """What was set aside is put back, with an empty log for the damaged one: the worst that an operator could do.
+    """Check that peers reject the old disk if an operator puts the damaged directory back.
 
-    Without any log, it is one more disk whose place is another's.
+    The directory is tried first without a log, then with an empty log in place of the corrupt one.
     """
     cluster.kill(victim)
     data = cluster.members[victim].data
@@ -122,8 +122,10 @@ def its_former_disk_stays_outside(cluster: Any, victim: int, aside: Path, wait_u
     wait_until(lambda: "was removed from the cluster" in (cluster.status(victim) or {}).get("halted", ""), "it halts")
 
 
-def test_a_member_without_its_log_is_taken_back_by_itself_and_so_it_is_with_one_of_before(cluster, load_on, wait_until):
-    """The file systems of log and snapshots are not mounted, and then they are: it must not pass for the voter it was."""
+def test_a_member_with_a_missing_or_stale_log_is_readmitted_automatically(cluster, load_on, wait_until):
+    """The log and snapshot file systems disappear and later return. The node must not pass for the voter that
+    it was.
+    """
     load = load_on(cluster)
     load.wait_acknowledged(100)
     victim = cluster.follower()
@@ -151,7 +153,7 @@ def test_a_member_without_its_log_is_taken_back_by_itself_and_so_it_is_with_one_
     judge(cluster, load)
 
 
-def test_a_node_that_repairs_nothing_by_itself_says_what_to_do(make_cluster, load_on, wait_until):
+def test_a_node_with_manual_repair_says_what_to_do(make_cluster, load_on, wait_until):
     cluster = make_cluster(repair="manual")
     load = load_on(cluster)
     victim = cluster.follower()
@@ -181,7 +183,7 @@ def test_a_node_that_repairs_nothing_by_itself_says_what_to_do(make_cluster, loa
     judge(cluster, load)
 
 
-def test_two_of_three_that_are_damaged_at_once_are_not_taken_back(cluster, wait_until):
+def test_two_of_three_nodes_damaged_at_once_are_not_readmitted(cluster, wait_until):
     write_in_rounds(cluster, 10)
     leader = cluster.leader()
     victims = [place for place in range(3) if place != leader]
@@ -199,12 +201,12 @@ def test_two_of_three_that_are_damaged_at_once_are_not_taken_back(cluster, wait_
     assert {cluster.status(place)["voter"] for place in victims} == {"0"}
 
 
-def test_a_node_without_others_says_what_is_left_to_do(make_cluster):
+def test_a_damaged_single_node_says_how_to_recover(make_cluster):
     cluster = make_cluster(nodes=1)
     write_in_rounds(cluster, 10)
     cluster.kill(0)
     path, offset = damage_log(cluster, 0)
-    for _ in range(2):  # and again: it has changed nothing
+    for _ in range(2):  # twice, to show that the first start changed nothing
         cluster.start(0)
         assert cluster.processes[0].wait(20) == 2
         assert f"{path} is damaged at offset {offset}" in cluster.log(0)
@@ -215,8 +217,8 @@ def test_a_node_without_others_says_what_is_left_to_do(make_cluster):
     cluster.processes[0] = None
 
 
-def test_damage_that_is_found_while_it_runs_stops_the_node_and_the_next_start_repairs_it(cluster, wait_until):
-    """Only a member that was away asks for entries that are old enough not to be in memory any more."""
+def test_damage_found_at_runtime_halts_the_node_and_the_next_start_repairs_it(cluster, wait_until):
+    """Only a member that was down requests entries old enough to be read from disk."""
     leader = cluster.leader()
     away = next(place for place in range(3) if place != leader)
     cluster.kill(away)

@@ -1,4 +1,4 @@
-"""The crash matrix: nothing is lost, no file operation is left out, and it can fail."""
+"""The crash matrix loses no data, covers every file operation, and detects injected bugs."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from raftkv.errors import RaftKVError
 
 ROOT = Path(__file__).resolve().parents[2]
 QUICK = ("directory", "archive", "snapshots", "move", "set aside", "log", "full disk")
-"""Without a whole node: where planted bugs are looked for."""
+"""The scenarios that do not run a whole node, used to look for injected bugs."""
 
 
 @cache
 def sample(name: str) -> report.Matrix:
-    """Each failpoint of a scenario, once, with each kind of fault."""
+    """Run each failpoint of a scenario once with each kind of fault."""
     return report.run([name], full=False)
 
 
@@ -54,12 +54,12 @@ def test_every_file_operation_survives_every_fault(name):
 
 
 # ------------------------------------------------------------------ nothing is left out
-def test_every_file_operation_in_the_source_is_struck():
+def test_every_file_operation_in_the_source_is_reached_by_a_scenario():
     places = {point.site for name in SCENARIOS for point in rehearse(name, SCENARIOS[name])}
     found = sites()
     assert len(found) > 50
     missed = [str(one) for one in found if not reached(one, places)]
-    assert not missed, f"no scenario of chaos/matrix comes by: {', '.join(missed)}"
+    assert not missed, f"no scenario of chaos/matrix reaches: {', '.join(missed)}"
 
 
 def test_a_new_file_operation_would_be_noticed(tmp_path, monkeypatch):
@@ -78,7 +78,7 @@ def test_a_new_file_operation_would_be_noticed(tmp_path, monkeypatch):
     assert not reached(found[1], {("persistence/new.py", 4, "sync"), ("persistence/new.py", 6, "rename")})
 
 
-def test_the_list_of_methods_is_that_of_the_port():
+def test_the_list_of_methods_matches_the_files_interface():
     text = (ROOT / "persistence" / "files.py").read_text("utf-8")
     for method in METHODS:
         assert f"def {method}(self" in text
@@ -87,7 +87,7 @@ def test_the_list_of_methods_is_that_of_the_port():
 
 # ------------------------------------------------------------------ it can fail
 def first_lost(name: str, bug: Callable[[], AbstractContextManager[None]], *, full: bool) -> Cell | str | None:
-    """The first cell that is lost with the bug; or why even a life without a fault fails."""
+    """Return the first cell that loses data with the bug, or the error if even the fault-free run fails."""
     try:
         with bug():
             points = rehearse(name, SCENARIOS[name])
@@ -101,7 +101,7 @@ def first_lost(name: str, bug: Callable[[], AbstractContextManager[None]], *, fu
 
 
 @pytest.mark.parametrize("name", PLANTS)
-def test_a_planted_bug_is_found(name):
+def test_an_injected_bug_is_detected(name):
     plant = PLANTS[name]
     found = first_lost(plant.scenario, lambda: planted(plant), full=False)
     print(f"\n{plant.mistake}: {found}" + f": {found.reason}" * isinstance(found, Cell))
@@ -109,7 +109,7 @@ def test_a_planted_bug_is_found(name):
 
 
 def syncs() -> dict[str, str]:
-    """Each sync of the product, and the scenario in which it is left out."""
+    """Map each sync in the production code to a scenario in which to skip it."""
     return {
         point.name: name
         for name in reversed(QUICK)
@@ -125,11 +125,11 @@ def test_no_sync_can_be_left_out():
         assert found, f"no cell of {name} is lost without {sync}"
 
 
-def test_a_sync_of_no_use_is_one_of_the_product():
+def test_every_redundant_sync_names_a_real_failpoint():
     assert set(OF_NO_USE_ALONE) <= {point.name for name in QUICK for point in rehearse(name, SCENARIOS[name])}
 
 
-def test_a_loss_is_told_with_an_exit_code_and_a_way_to_see_it_again():
+def test_data_loss_is_reported_with_an_exit_code_and_a_command_to_reproduce_it():
     whole = CliRunner().invoke(app, ["matrix", "--scenario", "directory"])
     assert whole.exit_code == 0, whole.output
     assert "| open directory: mkdir n1 | ok |" in whole.output
@@ -143,14 +143,14 @@ def test_a_loss_is_told_with_an_exit_code_and_a_way_to_see_it_again():
     assert wrong.exit_code == 2
 
 
-def test_it_is_the_same_in_any_process():
+def test_results_are_the_same_across_processes():
     words = [sys.executable, "-m", "chaos.matrix", "--scenario", "move", "--jobs", "2"]
     run = subprocess.run(words, capture_output=True, text=True, check=True)
     assert run.stdout.strip() == f"{report.table(sample('move'))}\n\n{report.summary(sample('move'))}"
 
 
 # ------------------------------------------------------------------ a document
-def test_a_document_gets_the_table_between_its_marks(tmp_path):
+def test_a_document_gets_the_table_between_its_markers(tmp_path):
     document = tmp_path / "proof.md"
     document.write_text("# Ours\n\n<!-- matrix: begin -->\nan old one\n<!-- matrix: end -->\nmore\n", "utf-8")
     run = CliRunner().invoke(app, ["matrix", "--scenario", "move", "--document", str(document)])
@@ -159,7 +159,7 @@ def test_a_document_gets_the_table_between_its_marks(tmp_path):
     assert document.read_text("utf-8") == f"# Ours\n\n<!-- matrix: begin -->\n{table}\n<!-- matrix: end -->\nmore\n"
 
 
-def test_a_document_without_the_marks_is_left_as_it_is(tmp_path):
+def test_a_document_without_markers_is_left_unchanged(tmp_path):
     document = tmp_path / "proof.md"
     document.write_text("# Ours\n", "utf-8")
     for wrong, reason in ((document, "<!-- matrix: begin -->"), (tmp_path / "none.md", "No such file")):

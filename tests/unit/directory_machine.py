@@ -1,7 +1,8 @@
-"""Random lives of a node's directory: whatever it does, and whatever strikes it there. The judge is ``directory_node``.
+"""A Hypothesis state machine that runs random operations and faults on a data directory. ``directory_node`` checks it.
 
-A step is a run of moves (so that there is something to lose when a fault comes), a fault that is armed and strikes some
-calls later, perhaps inside a recovery, or the end of a life: kill, power cut, clean stop, a flipped bit, setting aside.
+Each step is one of: a sequence of operations (so that a fault has something to lose), arming a fault that fires some
+calls later (possibly during recovery), or ending the process with a kill, a power cut, a clean stop, a bit flip or a
+repair.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ from raftkv.consensus.soundness import UnsoundError
 from tests.unit.directory_node import KEEP, PATH, RESERVE_BYTES, SEGMENT_BYTES, Node
 
 CHUNK_BYTES = 512
-"""Of a snapshot: so small that each has several, and parts end in the middle of one."""
+"""A snapshot chunk size so small that each snapshot has several, and partial transfers end inside one."""
 SIZES = (0, 20, 450, 700, 1000, 9000)
 ENTRIES_MAX = 7
 WORTHWHILE = 4
-"""Changes of the log in a life before it ends by chance; five times as many before all of it is set aside."""
+"""The log changes required before a random crash. Moving the data aside requires five times as many."""
 MOVES = (
     *("propose", "sync", "commit") * 3,
     *("follow", "snapshot", "compact", "receive") * 2,
@@ -41,7 +42,7 @@ MOVES = (
     *("set_hard_state", "prepare_segment", "lead_elsewhere", "give_snapshot_up", "abort_transfer"),
 )
 SHARE = st.integers(0, 120).map(lambda number: number / 121)
-"""Evenly spread, as floats are not."""
+"""A fraction in [0, 1), built from integers because Hypothesis's floats are not evenly distributed."""
 CALLS = st.sampled_from(["", "", "write", "sync", "syncdir", "rename", "unlink", "create"])
 FAULT = st.sampled_from([PowerCut, PowerCut, Killed, errno.EIO, errno.ENOSPC])
 SURVIVAL = st.sampled_from(SURVIVALS)
@@ -49,11 +50,11 @@ SEED = st.integers(0, 2**32)
 
 
 class Moves(Node):
-    """What a node does with its directory, one thing at a time; ``share`` says how much of it. Nothing where it cannot be."""
+    """The operations of a node on its directory. ``share`` scales each one. An impossible operation does nothing."""
 
     # -- the log
     def propose(self, share):
-        """Entries that nobody else has."""
+        """Append uncommitted entries that only this node has."""
         if self.is_up_to_date:
             last, term = self.last
             term = max(term, self.states[-1][1][0], 1, *(entry[2] for entry in self.history[-1:]))
@@ -63,7 +64,7 @@ class Moves(Node):
                 self.add(index, term, payload(index, term, SIZES[kind % len(SIZES)]))
 
     def follow(self, share):
-        """As a leader says; what contradicts it is cut."""
+        """Append committed entries from a leader, truncating any that conflict."""
         matched = self.matched
         if matched < len(self.history):
             given = self.history[matched : matched + 1 + int(share * 12)]
@@ -74,13 +75,13 @@ class Moves(Node):
                 self.add(index, term, data)
 
     def truncate(self, share):
-        """Another leader has other entries."""
+        """Truncate uncommitted entries, as a new leader would."""
         kept = len(self.history)
         if self.is_up_to_date and self.last[0] > kept:
             self.truncate_from(kept + 1 + int(share * (self.last[0] - kept)))
 
     def commit(self, share):
-        """What is durable here, and so at a majority, is decided."""
+        """Commit entries that are durable on this node."""
         done, durable = len(self.history), self.log.durable_index
         if self.is_up_to_date and durable > done:
             for entry in self.states[-1][0]:
@@ -88,7 +89,7 @@ class Moves(Node):
                     self.commit_globally(entry)
 
     def set_hard_state(self, share):
-        """As the engine does: durable before it is used."""
+        """Change the term or vote and sync it before use, as the Raft engine does."""
         self.vote(int(share * 3), (None, "n1", "n\u00fc2")[int(share * 9) % 3])
 
     def sync(self, _share):
@@ -105,7 +106,7 @@ class Moves(Node):
             self.watch()
 
     def round_without_sync(self, _share):
-        """What the committer does between two syncs."""
+        """Run a committer round without a sync, as happens when fsync is not "always"."""
         if self.options.fsync != "always":
             self.begun = False
             self.log.run_round(sync=False)
@@ -119,7 +120,7 @@ class Moves(Node):
             self.log.prepare_segment()
 
     def lead_elsewhere(self, share):
-        """The others elect a leader without this node, and commit."""
+        """Let the peers elect a leader and commit entries without this node."""
         entries, hard = self.states[-1]
         term = 1 + max(hard[0], *(entry[2] for entry in (*entries[-1:], *self.history[-1:])), 0)
         for index in range(len(self.history) + 1, len(self.history) + 2 + int(share * 6)):
@@ -127,7 +128,7 @@ class Moves(Node):
 
     # -- snapshots
     def snapshot(self, share):
-        """Of what is applied, which need not be on this node's own disk."""
+        """Take a snapshot of applied entries, which may not be durable in this node's log yet."""
         meta = self.next_snapshot(share)
         if meta is not None:
             name = snapshot_name(meta.index, meta.term)
@@ -139,21 +140,21 @@ class Moves(Node):
             self.published(name)
 
     def give_snapshot_up(self, share):
-        """By its writer, or by the process that waits for one that died."""
+        """Abandon a snapshot, either by aborting its writer or by discarding it after the writer died."""
         meta = self.next_snapshot(share)
         if meta is not None:
             with suppress(OSError):
                 self.owner.write_snapshot(meta, self.content(meta.index), ending="abort" if share < 0.5 else "died")
 
     def next_snapshot(self, share):
-        low = max(2, self.owner.base + 1)  # two entries place a snapshot
+        low = max(2, self.owner.base + 1)  # a snapshot needs two log entries to position it
         if self.matched < low:
             return None
         data, index, term = self.history[self.matched - int(share * (self.matched + 1 - low)) - 1]
         return SnapshotMeta(index, term, data)
 
     def published(self, name):
-        """It is there for good, and of the others the newest that are not known to be damaged. Raises LostError."""
+        """Check that the store holds exactly the newest KEEP undamaged snapshots after publishing ``name``."""
         self.rotten.discard(name)
         names = set(self.disk.listdir(self.owner.directory.snapshot_path))
         sound = {one for one in {*names, *self.certain, name} if NAME.fullmatch(one)} - set(self.owner.store.damaged)
@@ -163,7 +164,7 @@ class Moves(Node):
         self.certain = expected & set(self.known)
 
     def compact(self, share):
-        """Up to what the newest snapshot covers; with ``fallback``, what the one before it covers."""
+        """Compact the log, at most up to the newest snapshot, or with ``fallback`` up to the one before it."""
         older = sorted(self.valid)[: -1 if self.fallback else None]
         first = self.log.first_index
         if older and first:
@@ -175,7 +176,7 @@ class Moves(Node):
                 self.cut_log(index)
 
     def cut_log(self, index):
-        """What is below ``index`` goes."""
+        """Drop the entries below ``index``."""
         entries, hard = self.states[-1]
         self.log.compact_to(index)
         self.note((tuple(entry for entry in entries if entry[1] >= index), hard))
@@ -183,7 +184,7 @@ class Moves(Node):
 
     # -- a snapshot of another node, in parts
     def receive(self, share):
-        """Some pieces of some size, of which the last may arrive damaged; and all that belongs to it."""
+        """Receive a few snapshot pieces, the last possibly corrupt, and install the snapshot once it is complete."""
         if not self.matched < len(self.history) > 1:
             return
         if self.sending is None or self.sending[0].index <= self.matched:
@@ -212,7 +213,7 @@ class Moves(Node):
         return info, store.raw(info, 0, info.size_bytes)
 
     def take(self, raw, pieces, size, *, damaged):
-        """Write them, and verify what is here."""
+        """Write up to ``pieces`` pieces of ``size`` bytes, and verify the data received so far."""
         incoming = self.incoming
         for piece in range(pieces):
             at = incoming.offset
@@ -231,11 +232,11 @@ class Moves(Node):
             if not self.spoiled:
                 raise LostError(f"nothing of it was damaged: {error}") from error
             parts = []
-            self.spoiled = False  # all from there on was cut off
+            self.spoiled = False  # everything from the corruption on was truncated
         self.received = b"".join(parts)
 
     def install(self, info):
-        """It is whole: make it durable, then go over to it."""
+        """Make the complete snapshot durable, then switch to it."""
         content, self.received = self.received, b""
         if content != self.content(info.index):
             raise LostError("what was received is not what was sent")
@@ -257,7 +258,7 @@ class Moves(Node):
 
 
 class DirectoryMachine(Moves, RuleBasedStateMachine):
-    """See the module."""
+    """The rules and invariant of the state machine that the module docstring describes."""
 
     @initialize(
         fsync=st.sampled_from(["always", "always", "everysec", "no"]),
@@ -269,7 +270,7 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
         salt=st.sampled_from([0, 1, (1 << 64) - 1]),
     )
     def begin(self, fsync, preallocate, fallback, reserve, at, survival, salt):
-        """Nothing was there before; the power may go at any call of the first start."""
+        """Start on an empty disk. The power may fail at any call of the first start."""
         self.small_chunks = mock.patch("persistence.snapshots.CHUNK_BYTES", CHUNK_BYTES)
         self.small_chunks.start()
         self.fallback = fallback
@@ -288,7 +289,7 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
                 getattr(self, name)(share)
 
     def has_worked(self, changes):
-        """So much that the end of this life is worth a look."""
+        """Return whether the log has had more than ``changes`` changes since it was opened."""
         return len(self.states) - self.opened_at > changes
 
     # -- faults
@@ -300,7 +301,7 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
         seed=SEED,
     )
     def strike(self, at, fault, where, survival, seed):
-        """Sooner or later, at a call of that kind; also inside the recovery from what comes first."""
+        """Arm a fault for a later call of the kind ``where``, which may fall inside a recovery."""
         self.survival, self.seed = survival, seed
         self.disk.arm(at if not where else 1 + at % 6, fault, where)
 
@@ -315,14 +316,14 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
         seed=SEED,
     )
     def strike_in(self, name, share, at, fault, where, survival, seed):
-        """Right now, in this move or in the sync after it."""
+        """Arm a fault that fires during the operation ``name`` or the sync after it."""
         self.strike(at if not where else 1 + at % 3, fault, where, survival, seed)
         self.work([(name, share), ("sync", 0)])
 
     @precondition(lambda self: self.log.segment_count > 1)
     @rule(at=st.integers(1, 5), fault=FAULT, survival=SURVIVAL, seed=SEED)
     def strike_in_compaction(self, at, fault, survival, seed):
-        """Where segments are given up: all is applied, and in the snapshot."""
+        """Arm a fault for a compaction that retires segments, after applying everything and taking a snapshot."""
         self.work([("follow", 1), ("sync", 0), ("commit", 1), ("snapshot", 0)])
         self.strike(at, fault, "", survival, seed)
         self.work([("compact", 0)])
@@ -330,7 +331,7 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
     @precondition(lambda self: self.has_worked(WORTHWHILE))
     @rule(survival=SURVIVAL, seed=SEED, again=st.integers(0, 12))
     def power_cut(self, survival, seed, again):
-        """Now; and perhaps again at a call of the recovery."""
+        """Cut the power now, and possibly again during recovery."""
         self.watch()
         floor = self.number(self.log.synced_sequence)
         self.disk.journal.clear()
@@ -347,7 +348,7 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
     @precondition(lambda self: self.has_worked(WORTHWHILE))
     @rule(clean=st.booleans())
     def stop(self, clean):
-        """Killed, or as it should be."""
+        """Stop the node, cleanly or with a kill, and restart it."""
         with self.life():
             clean = clean and self.close()
             self.watch()
@@ -366,7 +367,9 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
         heal=st.sampled_from([True, True, True, False]),
     )
     def rot(self, clean, kind, which, where, bit, heal):
-        """A bit turns over in a file at rest. Without its mark, the last sync round of a log may pass for a torn write."""
+        """Flip a bit in a file of the stopped node. Without a closing mark, the last round may pass for a
+        torn write.
+        """
         self.disk.disarm()
         vouched = self.vouched
         clean = clean and self.close()
@@ -383,7 +386,7 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
         if self.serves(path, record, offset, clean=clean):
             if is_log:
                 self.vouched = vouched
-                self.vote(1, None)  # a record behind it vouches for what is left
+                self.vote(1, None)  # a later record proves that the remaining ones are durable
         elif heal or path.endswith("identity"):
             self.disk.flip(path, offset, bit)
             self.rotten = rotten
@@ -392,13 +395,13 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
             self.set_aside_and_start()
 
     def file_at_rest(self, kind, which):
-        """One of the newest of the kind; a segment where there is none."""
+        """Return one of the newest files with suffix ``kind``, or a segment if there is none."""
         names = sorted(name for name in self.disk.names if name.startswith(f"{PATH}/") and "/damaged-" not in name)
         found = [name for name in names if name.endswith(kind) and self.disk.names[name].content]
         return (found or [name for name in names if name.endswith(".wal")])[-1 - which :][0]
 
     def record_at(self, path, offset):
-        """Where the record begins that the byte is in; 0 for the header."""
+        """Return the start offset of the record that contains ``offset``, or 0 for the header."""
         end = DATA_START
         if offset < end:
             return 0
@@ -411,7 +414,9 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
         return end
 
     def serves(self, path, record, offset, *, clean):
-        """Whether it starts with the damage in ``path``; then it has what nothing but this damage can take. Raises LostError."""
+        """Return whether the node starts despite the damage in ``path``, checking that it lost only what the damage
+        explains.
+        """
         is_log = path.endswith(".wal")
         floor = self.vouched if is_log else self.number(self.log.durable_sequence)
         try:
@@ -421,7 +426,7 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
             self.judge_refusal(error, path, record, offset, clean=clean)
             return False
         if path.endswith("identity"):
-            raise LostError("a damaged identity is believed")
+            raise LostError("a damaged identity was accepted")
         if is_log:
             self.promised = self.states[floor][1]
         self.spoiled = True
@@ -430,13 +435,14 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
         return True
 
     def judge_refusal(self, error, path, record, offset, *, clean):
-        """It names what is damaged, and where. Raises LostError."""
+        """Check that a refusal to start names the damaged file and offset. Raises DataLossError."""
         name = posixpath.basename(path)
         if isinstance(error, IdentityError):
             if name != "identity" or "damaged" not in str(error):
                 raise LostError(str(error)) from error
         elif path.endswith(".wal"):
-            # A record is not recognised as one that gave up what is gone already when its marker is damaged.
+            # With its marker damaged, the record that obsoleted a deleted segment is not recognized, so the segment is
+            # reported missing.
             unmarked = "is missing" in error.reason and offset < record + 4
             if (
                 (error.path, error.offset) != (path, record)
@@ -453,7 +459,7 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
     @precondition(lambda self: self.has_worked(5 * WORTHWHILE))
     @rule(at=st.integers(0, 25), fault=FAULT, survival=SURVIVAL, seed=SEED)
     def set_aside(self, at, fault, survival, seed):
-        """What ``raftkv repair`` does, struck at any call: all is there under the old disk id, or nothing under a new one."""
+        """Run ``raftkv repair`` with a fault at any call. The old disk id keeps all data, or a new one has none."""
         self.disk.disarm()
         assert self.close()
         self.survival, self.seed = survival, seed
@@ -465,7 +471,7 @@ class DirectoryMachine(Moves, RuleBasedStateMachine):
         with DataDirectory.open_stopped(PATH, self.disk) as directory:
             path = directory.asides()[-1]
         if state_of(PreparingLog.open(f"{path}/log", self.options, aside)) != self.states[-1]:
-            raise LostError("the log that was set aside is another one")
+            raise LostError("the log that was set aside has changed")
         newest = SnapshotStore(f"{path}/snapshots", aside).newest()
         if (newest.name if newest else "") < max(self.valid, default=""):
             raise LostError("the snapshot that was set aside is not there")

@@ -1,11 +1,11 @@
-"""A node's directory as the node uses it, and what it was promised there: the model of ``directory_machine``.
+"""The model behind ``directory_machine``: a node's use of its data directory, and the guarantees that it expects.
 
-The model is exact where the files are: every change of the log has a number, and after a crash the log must be in a state
-that some number from the acknowledged one on left it in; a snapshot holds the state that its index stands for. What a
-node makes of both is judged, too: the two have everything between them that was promised, or it refuses and names the damage.
+Every log change is numbered. After a crash, the log must be in the state after the last acknowledged change or a later
+one, and each snapshot must hold the state at its index. The log and snapshots together must contain all acknowledged
+data, or else the node must refuse to start and name the damage.
 
-``history`` is what the group has committed: nobody ever cuts that. This node may be ahead of it (entries that only it has,
-which it may truncate or see committed), or behind (then it follows, or is given a snapshot in parts).
+``history`` holds the entries that the cluster has committed, and is never truncated. The node may be ahead of it, with
+entries that are later committed or truncated, or behind it, catching up from entries or a snapshot transfer.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ KEEP = 2
 SEGMENT_BYTES = 8192
 RESERVE_BYTES = 3000
 ATTEMPTS = 8
-"""Starts in a row of which a fault may end one or two."""
+"""The maximum number of consecutive start attempts. A fault may interrupt one or two of them."""
 EMPTY = ((), (0, None))
 
 
 class Owner:
-    """A directory, opened and used in the server's order (:mod:`raftkv.server.disk.opening`), without the server."""
+    """A data directory opened in the same order as the server's startup, but without a server."""
 
     def __init__(self, disk, options, reserve_bytes, disk_id):
         self.disk = disk
@@ -58,11 +58,11 @@ class Owner:
 
     @property
     def base(self):
-        """Last entry in the newest valid snapshot; 0 without one."""
+        """The index of the newest valid snapshot, or 0 if there is none."""
         return self.snapshot.index if self.snapshot else 0
 
     def write_snapshot(self, meta, content, ending="commit"):
-        """One of this node's own. Raises OSError; then it is given up, as by the process that waits for the writing one."""
+        """Write a local snapshot. On an OSError, discard the partial file as the parent process would, and re-raise."""
         try:
             writer = self.store.begin(meta, level=1)
             for start in range(0, len(content), 700):
@@ -75,17 +75,17 @@ class Owner:
             self.store.discard(meta)
 
     def close(self):
-        """Raises nothing; whether the log took it well is in ``log.failed``."""
+        """Close the log and directory. A failure is recorded in ``log.failed`` rather than raised."""
         self.log.close()
         self.directory.close()
 
 
 class Node:
-    """One node over all its lives, and what is certain about it. A fault that struck is followed by the next life at once."""
+    """The model of one node across restarts. The node restarts immediately after each fault."""
 
-    # -- lives
+    # -- starts and crashes
     def create(self, options, reserve_bytes):
-        """Nothing is there yet."""
+        """Create an empty disk and model."""
         self.disk = CellDisk("machine")
         self.options = options
         self.reserve_bytes = reserve_bytes
@@ -97,25 +97,25 @@ class Node:
         self.forget()
 
     def forget(self):
-        """This disk has nothing, and remembers nothing."""
+        """Reset the model to that of an empty disk."""
         self.states = [EMPTY]
         self.vouched = self.synced = 0
-        """Numbers of states: the newest that a later sync round vouches for, and the newest that a sync covers."""
+        """Positions in ``states``: the newest that a later sync round proves durable, and the newest synced."""
         self.opened_at = 0
         self.promised = EMPTY[1]
         self.known = {}
-        """Content of each snapshot that was ever complete here, by file name."""
+        """The content of every snapshot ever completed on this disk, by file name."""
         self.certain = set()
-        """Names of those that are there whatever happens."""
+        """The names of the snapshots that must survive any crash."""
         self.rotten = set()
-        """Names of those in which a bit was changed."""
+        """The names of the snapshots with a flipped bit."""
         self.sending = self.incoming = None
         self.spoiled = self.begun = False
         self.received = b""
 
     @contextmanager
     def life(self):
-        """What is done inside may be the end of the process: another one starts then."""
+        """Restart the node if the enclosed code crashes or the log fails."""
         try:
             yield
         except ProcessEnd as end:
@@ -135,12 +135,12 @@ class Node:
         self.start(floor)
 
     def open(self, disk):
-        """An owner of what is on ``disk``. Raises as it does."""
+        """Open the data directory on ``disk``."""
         return Owner(disk, self.options, self.reserve_bytes, f"disk{self.disks}")
 
     def start(self, floor):
-        """Start until it succeeds; the log must be in state number ``floor`` or a later one. Raises LostError."""
-        self.spoiled = True  # what was received is synced at its end only
+        """Restart until a start succeeds. The log must be in state ``floor`` or later. Raises DataLossError."""
+        self.spoiled = True  # a partial transfer is not synced, so it may be corrupt now
         for _ in range(ATTEMPTS):
             try:
                 owner = self.open(self.disk)
@@ -165,14 +165,14 @@ class Node:
         raise LostError(f"it does not start in {ATTEMPTS} attempts")
 
     def excuse(self, error, floor):
-        """A refusal is right only where a damaged snapshot held what is nowhere else."""
+        """Check that a refusal to start is justified: a damaged snapshot held data that exists nowhere else."""
         if not self.rotten or all(self.can_serve(state) for state in self.states[floor:]):
             raise LostError(f"it refuses to serve, and nothing that it needs is damaged: {error}") from error
         if not any(name in str(error) for name in self.rotten):
             raise LostError(f"the damage is not named: {error}") from error
 
     def can_serve(self, state):
-        """Whether the log in this state and the valid snapshots have everything between them."""
+        """Return whether a log in ``state`` and the valid snapshots together cover all entries."""
         covered = max((order(name)[0] for name in self.valid), default=0)
         entries = state[0]
         if entries and entries[0][1] > max(covered - 1, 1):
@@ -186,7 +186,7 @@ class Node:
         return self.certain - self.rotten
 
     def judge(self, owner, floor):
-        """What was found is what was promised. Raises LostError."""
+        """Check the recovered directory against the model. Raises DataLossError."""
         if owner.directory.disk_id != self.disk_id:
             raise LostError(f"it is {owner.directory.disk_id}, and was {self.disk_id}")
         found = state_of(owner.log)
@@ -210,16 +210,16 @@ class Node:
         if name < newest:
             raise LostError(f"snapshot {newest} was published, the newest is {name or 'none'}: {owner.store.damaged}")
         if name and owner.content != self.known.get(name):
-            raise LostError(f"snapshot {name} has another content than was written")
+            raise LostError(f"snapshot {name} differs from what was written")
         unsound = {one for one in owner.store.damaged if one not in self.rotten}
         if unsound:
-            raise LostError(f"{unsound} got its name before it was whole")
+            raise LostError(f"{unsound} got its name before it was complete")
         for one, reason in owner.store.damaged.items():
             if f"{owner.directory.snapshot_path}/{one} is damaged at offset " not in reason:
                 raise LostError(f"the damage is not named: {reason}")
 
     def judge_files(self, owner):
-        """Nothing is left that nobody needs. Raises LostError."""
+        """Check that no unneeded files are left. Raises DataLossError."""
         disk, store = owner.disk, owner.store
         names = disk.listdir(owner.directory.log_path)
         left = [name for name in names if name.endswith(".prep")]
@@ -235,13 +235,13 @@ class Node:
             raise LostError(f"{', '.join(left)} is left behind")
 
     def adopt(self, owner):
-        """Go on with what was found, which is on the disk for good."""
+        """Check that the recovered state is durable, and continue from it."""
         self.disk.journal.clear()
         hasty = copy.deepcopy(self.disk)
         hasty.power_cut(0, "nothing")
         again = self.open(hasty)
         if state_of(again.log) != state_of(owner.log) or again.snapshot != owner.snapshot:
-            raise LostError("what was shown after the recovery was not on the disk")
+            raise LostError("the recovered state was not durable")
         self.owner, self.log = owner, owner.log
         self.states.append(state_of(owner.log))
         self.opened_at = self.synced = len(self.states) - 1
@@ -253,7 +253,7 @@ class Node:
         self.align()
 
     def align(self):
-        """As the engine does: a log that does not go on from the snapshot makes room for one that does."""
+        """Reset the log if it does not continue from the snapshot, as the Raft engine does."""
         snapshot = self.owner.snapshot
         if snapshot is not None and not continues(self.log, snapshot.meta):
             hard = self.states[-1][1]
@@ -262,9 +262,9 @@ class Node:
             self.add(snapshot.index - 1, snapshot.term, NO_OP)
             self.add(snapshot.index, snapshot.term, snapshot.meta.extra)
 
-    # -- what is known
+    # -- the model
     def number(self, sequence):
-        """Of the state that the log's change ``sequence`` of this life led to."""
+        """Return the position in ``states`` for the log's ``sequence`` number since it was last opened."""
         return self.opened_at + sequence
 
     def note(self, state):
@@ -277,7 +277,7 @@ class Node:
         self.note(((*entries, (data, index, term)), hard))
 
     def watch(self):
-        """After a round: how far the disk is, by what the log says."""
+        """Update the model with the sync progress that the log reports."""
         synced = self.number(self.log.synced_sequence)
         if synced > self.synced:
             self.vouched, self.synced = self.synced, synced
@@ -293,7 +293,7 @@ class Node:
 
     @property
     def matched(self):
-        """Up to here this node has what the group committed."""
+        """The last index up to which this node agrees with the committed history."""
         base = self.owner.base
         own = {entry[1]: entry for entry in self.states[-1][0]}
         while base < len(self.history) and own.get(base + 1) == self.history[base]:
@@ -309,7 +309,7 @@ class Node:
         self.digests.append(hashlib.sha256(self.digests[-1] + repr(entry[1:]).encode() + entry[0]).digest())
 
     def content(self, index):
-        """The state after entry ``index``: a few chunks that do not compress."""
+        """Return the snapshot content for entry ``index``: a few incompressible chunks."""
         noise = Random(self.digests[index])
         return self.digests[index] + noise.randbytes(noise.choice((0, 300, 1500, 4000)))
 
@@ -326,7 +326,7 @@ class Node:
         self.sync_now()
 
     def meet(self, term):
-        """A leader of ``term``: its term is durable before anything of it is taken (Raft paper, 5.1)."""
+        """Durably adopt a leader's ``term`` before accepting its entries (Raft paper, 5.1)."""
         known = self.states[-1][1][0]
         if known < term:
             self.vote(term - known, None)
@@ -338,15 +338,15 @@ class Node:
         self.watch()
 
     def close(self):
-        """Whether the log was closed well, and its mark vouches for all of it."""
+        """Close the directory, and return whether the log closed cleanly with its final mark."""
         self.owner.close()
         if self.log.failed is None:
             self.vouched = self.synced = len(self.states) - 1
         return self.log.failed is None
 
-    # -- another disk
+    # -- repair
     def set_aside_and_start(self):
-        """After a refusal: the node gets everything from the others."""
+        """Move the data aside after a refusal to start, and restart empty."""
         self.disk.disarm()
         while not self.becomes_another_disk():
             pass
@@ -354,7 +354,7 @@ class Node:
         self.start(0)
 
     def becomes_another_disk(self):
-        """Whether it did, once a crash was repaired by the next start. Raises LostError."""
+        """Try to move the data aside, and return whether the disk id changed once any crash is recovered."""
         self.disks += 1
         done = False
         try:

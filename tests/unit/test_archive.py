@@ -1,4 +1,4 @@
-"""An archive gives back exactly the entries that were put in, in a row, or says what is missing."""
+"""An archive returns exactly the entries that were written, in order, or reports what is missing."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FUZZ = settings(max_examples=200, deadline=None, derandomize=True, suppress_heal
 
 
 def entry(index, term=1, payload=None):
-    """The only entry of that index and term in these tests; one is stamped each 10 ms."""
+    """Return the deterministic entry for ``index`` and ``term``. Timestamps are 10 ms apart."""
     text = random.Random(f"{index} {term}").randbytes(40) + b"more of the same " * (index % 50)
     return Archived(index, term, 1_000_000 + 10 * index, text if payload is None else payload)
 
@@ -39,7 +39,7 @@ def row(first, last, term=1):
 
 
 class Facts:
-    """Stamps a base as the entry that it covers."""
+    """An observer that gives a base backup the timestamp of its last entry."""
 
     def __init__(self, index):
         self.index = index
@@ -92,7 +92,7 @@ def problems(disk):
 
 
 # ------------------------------------------------------------------ what goes in comes out
-def test_entries_come_back_from_any_place_on():
+def test_entries_can_be_read_from_any_position():
     disk = Disk()
     with begun(disk) as writer:
         for first, last in ((1, 1), (2, 40), (41, 100)):
@@ -106,7 +106,7 @@ def test_entries_come_back_from_any_place_on():
     ]
 
 
-def test_a_writer_goes_on_where_the_last_one_was():
+def test_a_writer_resumes_where_the_last_one_stopped():
     disk = Disk()
     with begun(disk, base=50) as writer:
         put(writer, row(51, 60))
@@ -120,7 +120,7 @@ def test_a_writer_goes_on_where_the_last_one_was():
 
 
 @pytest.mark.parametrize("wrong", [entry(12), entry(10), entry(11, term=0), Archived(11, 1, 5, b"")])
-def test_what_does_not_follow_is_refused_and_changes_nothing(wrong):
+def test_an_entry_that_does_not_follow_is_refused_and_changes_nothing(wrong):
     writer = begun(Disk())
     put(writer, row(1, 10))
     with pytest.raises(ArchiveError, match="does not follow"):
@@ -135,15 +135,15 @@ def test_one_writer_at_a_time_and_one_cluster():
         opened(disk)
     put(writer, row(1, 2))
     writer.close()
-    with pytest.raises(ArchiveError, match="is of cluster 'c1', this is cluster 'c2'"):
+    with pytest.raises(ArchiveError, match="belongs to cluster 'c1', not 'c2'"):
         opened(disk, "c2")
-    opened(disk)  # the refused one has let go of the lock
+    opened(disk)  # the rejected writer released the lock
 
 
-def test_a_base_alone_tells_the_cluster_too():
+def test_a_base_alone_identifies_the_cluster():
     disk = Disk()
     begun(disk, base=9).close()
-    with pytest.raises(ArchiveError, match="is of cluster 'c1'"):
+    with pytest.raises(ArchiveError, match="belongs to cluster 'c1'"):
         opened(disk, "c2")
 
 
@@ -177,7 +177,7 @@ def test_a_file_of_another_history_is_refused():
     assert problems(disk)
 
 
-def test_an_exchanged_file_is_recognised_even_if_terms_fit():
+def test_a_replaced_file_is_detected_even_if_the_terms_match():
     disk, other = Disk(), Disk()
     paths = three_files(disk)
     with begun(other) as writer:
@@ -192,7 +192,7 @@ def test_an_exchanged_file_is_recognised_even_if_terms_fit():
 def test_a_file_of_another_cluster_is_refused():
     disk = Disk()
     three_files(disk)
-    with pytest.raises(ArchiveError, match="is of cluster 'c1', not of 'c9'"):
+    with pytest.raises(ArchiveError, match="belongs to cluster 'c1', not 'c9'"):
         got(disk, cluster="c9")
 
 
@@ -207,7 +207,7 @@ def test_a_base_of_another_history_is_found():
 
 
 def two_clusters(base=None):
-    """Run 1 of one cluster, and beside it, by hand, a run of another."""
+    """Build an archive whose run 1 belongs to one cluster and whose run 2 was copied in from another."""
     disk = Disk()
     with begun(disk) as writer:
         put(writer, row(1, 20))
@@ -221,9 +221,9 @@ def two_clusters(base=None):
 @pytest.mark.parametrize("base", [None, 10])
 def test_runs_of_two_clusters_are_not_one_archive(base):
     disk = two_clusters(base)
-    assert any("of cluster 'c2', not of 'c1'" in reason for _, reason in problems(disk))
+    assert any("to cluster 'c2', not 'c1'" in reason for _, reason in problems(disk))
     for wanted in ({}, {"to_index": 5}, {"to_index": 25}):
-        with pytest.raises(ArchiveError, match="run 1 is of cluster 'c1', run 2 of 'c2': keep them apart"):
+        with pytest.raises(ArchiveError, match="run 1 belongs to cluster 'c1', run 2 to 'c2': keep them apart"):
             route(ARCHIVE, disk, **wanted)
     with pytest.raises(ArchiveError, match="keep them apart"):
         prune(ARCHIVE, disk, from_index=25)
@@ -235,10 +235,10 @@ def test_a_base_of_another_cluster_is_found():
         put(writer, row(1, 20))
         writer.add_base(*base_args(10))
         writer.add_base(*base_args(15, cluster="c2"))
-    assert any("of cluster 'c2', not of 'c1'" in reason for _, reason in problems(disk))
+    assert any("to cluster 'c2', not 'c1'" in reason for _, reason in problems(disk))
 
 
-def test_the_newest_point_is_not_looked_for_before_a_run_whose_base_is_gone():
+def test_restoring_the_newest_point_fails_if_the_newest_run_has_no_base():
     disk = several_runs()
     disk.unlink(runs(ARCHIVE, disk)[-1].bases[0].path)
     with pytest.raises(ArchiveError, match=r"run 3 .*entries 41 to 45 .*no base.* entries 50 to 60"):
@@ -280,20 +280,20 @@ def test_a_point_is_reached_from_the_newest_base_before_it(index, run, base):
     disk = several_runs()
     for wanted in ({"to_index": index}, {"to_ms": entry(index).stamp_ms}, {"to_ms": entry(index).stamp_ms + 9}):
         if "to_ms" in wanted and wanted["to_ms"] > entry(index).stamp_ms and index in (30, 45, 60):
-            continue  # behind the end of its run
+            continue  # past the end of its run
         found = route(ARCHIVE, disk, **wanted)
         assert (found.run.number, found.base.index if found.base else None) == (run, base)
 
 
 @pytest.mark.parametrize("wanted", [{"to_index": 31}, {"to_index": 61}, {"to_ms": entry(31).stamp_ms}, {"to_ms": 5}])
-def test_a_point_that_is_not_there_is_refused_with_what_there_is(wanted):
+def test_a_missing_point_is_refused_with_the_available_ranges(wanted):
     with pytest.raises(
         ArchiveError, match=r"is not in /a, which holds entries 1 to 30 .*; entries 50 to 60 .*; entries 40"
     ):
         route(ARCHIVE, several_runs(), **wanted)
 
 
-def test_without_a_wish_it_is_the_newest_run():
+def test_the_default_target_is_the_newest_run():
     found = route(ARCHIVE, several_runs())
     assert (found.run.number, found.base.index) == (3, 40)
 
@@ -332,7 +332,7 @@ def test_pruning_keeps_every_point_from_the_wanted_one_on(wanted, left):
         assert prune(ARCHIVE, disk, **limit) == []
 
 
-def test_pruning_keeps_the_file_in_whose_middle_the_base_lies():
+def test_pruning_keeps_the_entries_file_that_spans_the_base():
     disk = Disk()
     with begun(disk) as writer:
         put(writer, row(1, 10))
@@ -354,7 +354,7 @@ def test_pruning_to_a_base_that_is_damaged_deletes_nothing():
 
 # ------------------------------------------------------------------ crashes
 def life(disk, done):
-    """All that a writer does; ``done`` gets each entry and base that it was told to be durable."""
+    """Run a writer's full workload, adding each entry and base reported as durable to ``done``."""
     writer = opened(disk)
     if not writer.run or writer.unusable:
         writer.begin_run(*base_args(3))
@@ -372,7 +372,7 @@ def life(disk, done):
 
 
 def check(disk, done):
-    """What was reported is there, and all that is there is right."""
+    """Check that everything reported as durable is present, and that everything present is correct."""
     assert problems(disk) == []
     found = {one.index: one for run in runs(ARCHIVE, disk) for one in entries_after(disk, run, Place(3, 1), "c1")}
     assert all(found[index] == entry(index) for index in done if isinstance(index, int))
@@ -424,7 +424,7 @@ def test_a_failure_at_every_call(fault):
         check(disk, done)
 
 
-def test_what_was_never_finished_goes_when_the_archive_is_opened_again():
+def test_unfinished_files_are_deleted_on_reopening():
     disk = Disk()
     begun(disk, base=4).close()
     disk.open("/a/00000001/7.entries.part", create=True)
@@ -467,7 +467,7 @@ def test_no_damage_passes(data):
 @FUZZ
 @given(payloads=st.lists(st.binary(max_size=5000), min_size=1, max_size=20), raw_more=st.integers(-50, 50))
 def test_what_the_header_declares_is_checked_against_the_entries(payloads, raw_more):
-    """The checksums fit, the numbers do not: a writer with a bug, or somebody who means harm."""
+    """The checksums match but the counts do not, as from a buggy or malicious writer."""
     from dataclasses import replace
 
     entries = [Archived(5 + at, 1, 9, payload) for at, payload in enumerate(payloads)]
@@ -486,7 +486,7 @@ def test_what_the_header_declares_is_checked_against_the_entries(payloads, raw_m
 
 
 def test_a_bomb_is_not_unpacked():
-    """A body that grows to gigabytes stands behind a header that declares little: only so much is ever read."""
+    """A body that expands far beyond the size in its header is read only up to that size."""
     from dataclasses import replace
 
     import zstandard

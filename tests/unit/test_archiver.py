@@ -1,4 +1,4 @@
-"""The archiver beside a node: everything applied gets into the archive, and nothing that its disk does reaches the node."""
+"""The archiver archives every applied entry, and failures of the archive's disk never affect the node."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Reports:
 
 
 class Node:
-    """A log on a disk of its own, of which all is applied, and snapshots of it."""
+    """A stub archive source: a fully applied log and its snapshots on a simulated disk."""
 
     def __init__(self):
         self.disk = Disk()
@@ -104,7 +104,7 @@ class Clock:
 
 
 class Bench:
-    """An archiver whose loop is this thread: :meth:`settle` lets everything happen that is due."""
+    """Runs an archiver with the test thread as its event loop. :meth:`settle` runs all work that is due."""
 
     def __init__(self, node=None, disk=None, options=OPTIONS):
         self.node = node or Node()
@@ -128,7 +128,7 @@ class Bench:
             self.came.notify()
 
     def settle(self, seconds=0.0):
-        """Pass time, and step until nothing is under way and nothing is due."""
+        """Advance the clock, and step until no job is running or due."""
         self.clock.now += seconds
         while True:
             self.archiver.step()
@@ -149,7 +149,7 @@ class Bench:
         return [(one.payload, one.index, one.term) for one in entries_after(self.disk, run, place, "c1")]
 
     def crash(self, seed=0):
-        """The node dies; its archiver with it. Another one on the same disk, with the same log."""
+        """Cut the power of the archive's disk, and return a new harness with the same disk and log."""
         self.archiver._jobs.put(None)
         self.disk.power_cut(seed)
         return Bench(self.node, self.disk)
@@ -183,7 +183,7 @@ def test_nothing_that_is_not_applied_is_archived():
     assert bench.archived() == bench.node.entries(1, 7)
 
 
-def test_large_entries_are_taken_in_turn(monkeypatch):
+def test_large_entries_are_archived_in_slices(monkeypatch):
     monkeypatch.setattr(module, "SLICE_BYTES", 10_000)
     bench = Bench()
     bench.node.write(40, size=3000)
@@ -192,7 +192,7 @@ def test_large_entries_are_taken_in_turn(monkeypatch):
     assert bench.archived() == bench.node.entries()
 
 
-def test_it_goes_on_after_a_restart_where_it_was():
+def test_archiving_resumes_after_a_restart():
     bench = Bench()
     bench.node.write(100)
     bench.settle()
@@ -238,7 +238,7 @@ def test_the_log_keeps_what_is_not_archived():
     assert bench.archiver.first_needed() == 110
 
 
-def test_a_gap_is_told_and_a_new_run_begins_with_a_base_of_now():
+def test_a_gap_is_logged_and_a_new_run_starts_with_a_fresh_base():
     bench = Bench()
     bench.node.write(30)
     bench.settle()
@@ -259,7 +259,9 @@ def test_a_gap_is_told_and_a_new_run_begins_with_a_base_of_now():
 
 
 def test_another_history_begins_a_new_run():
-    """With fsync=no a power cut may take what was applied and archived; the cluster goes on without it."""
+    """With fsync=no, a power cut can lose entries that were applied and archived, and the cluster continues without
+    them.
+    """
     bench = Bench()
     bench.node.write(30)
     bench.settle()
@@ -276,12 +278,12 @@ def test_another_history_begins_a_new_run():
     node.write(15)
     bench.settle()
     bench.settle(10)
-    assert bench.reports.said("GAP")[0]["reason"].startswith("entry 30 is of term 2 now, archived was one of term 1")
+    assert bench.reports.said("GAP")[0]["reason"].startswith("entry 30 has term 2, but was archived with term 1")
     assert bench.archived(Place(20, 1)) == node.entries(21)
 
 
 @pytest.mark.parametrize("which", ["entries", "bases"])
-def test_a_run_that_cannot_go_on_because_it_is_damaged_is_a_gap(which):
+def test_a_damaged_run_causes_a_gap(which):
     node = Node()
     if which == "bases":
         node.write(50)
@@ -303,8 +305,8 @@ def test_a_run_that_cannot_go_on_because_it_is_damaged_is_a_gap(which):
     assert len(runs("/archive", bench.disk)) == 2
 
 
-def test_an_archive_that_is_empty_all_at_once_is_a_gap():
-    """As when its file system is not mounted any more: the directory below it takes what comes."""
+def test_an_archive_that_suddenly_becomes_empty_is_a_gap():
+    """This happens when the archive's file system is unmounted and writes go to the bare mount point."""
     bench = Bench()
     bench.node.write(30)
     bench.settle()
@@ -325,7 +327,7 @@ def test_an_archive_that_is_empty_all_at_once_is_a_gap():
     assert bench.state.index == 40
 
 
-def test_a_log_that_begins_late_begins_with_a_snapshot_of_now():
+def test_a_compacted_log_starts_its_archive_with_a_fresh_snapshot():
     node = Node()
     node.write(50)
     node.log.compact_to(40)
@@ -367,7 +369,7 @@ def test_bases_are_taken_every_so_often_and_only_when_something_changed():
 
 
 @pytest.mark.parametrize("fault", ["full", "read_only"])
-def test_a_broken_disk_is_told_once_and_tried_again_less_and_less_often(fault):
+def test_a_broken_disk_is_logged_once_and_retried_with_backoff(fault):
     bench = Bench()
     bench.node.write(5)
     bench.settle()
@@ -417,7 +419,7 @@ def test_another_clusters_archive_is_left_alone():
     )  # fmt: skip
     bench.archiver = other
     bench.settle()
-    assert "is of cluster 'c1', this is cluster 'c2'" in other.state.error
+    assert "belongs to cluster 'c1', not 'c2'" in other.state.error
     after = {name: bytes(inode.content) for name, inode in bench.disk.names.items() if name != join("/archive", "lock")}
     assert after == names
 
@@ -439,7 +441,7 @@ def test_a_snapshot_that_cannot_be_taken_is_a_failure_like_others():
     assert bench.state.index == 50
 
 
-def test_a_log_that_cannot_be_read_does_not_get_out():
+def test_an_error_reading_the_log_does_not_escape_the_archiver():
     bench = Bench()
     bench.node.write(5)
     bench.settle()
@@ -457,7 +459,7 @@ def stop(bench):
     asyncio.run(scene())
 
 
-def test_a_stop_writes_what_was_taken_in():
+def test_stopping_flushes_the_buffered_entries():
     bench = Bench()
     bench.node.write(5)
     bench.settle()
@@ -468,7 +470,7 @@ def test_a_stop_writes_what_was_taken_in():
     assert bench.disk.locks == {}
 
 
-def test_a_disk_that_hangs_holds_up_neither_the_node_nor_its_end(monkeypatch):
+def test_a_hung_disk_blocks_neither_the_node_nor_its_shutdown(monkeypatch):
     monkeypatch.setattr(module, "STOP_S", 0.05)
     bench = Bench()
     gate = threading.Event()
@@ -481,7 +483,7 @@ def test_a_disk_that_hangs_holds_up_neither_the_node_nor_its_end(monkeypatch):
     bench.archiver.step()
     assert bench.state.behind_since is not None
     stop(bench)
-    assert bench.reports.said("does not answer")
+    assert bench.reports.said("is not responding")
     gate.set()
 
 
@@ -507,7 +509,7 @@ def test_the_nodes_log_keeps_what_the_archive_lacks(tmp_path):
 
 
 def keep_writing(bench, seconds):
-    """A node that is never idle: an entry is applied before each step of its archiver."""
+    """Simulate a node that is never idle by applying an entry before each archiver step."""
     for _ in range(seconds):
         bench.node.write(1)
         bench.clock.now += 1
@@ -523,7 +525,7 @@ def test_steady_writes_do_not_keep_a_file_open_beyond_its_time():
     assert bench.archived() == bench.node.entries(1, bench.state.index)
 
 
-def test_steady_writes_do_not_put_off_bases():
+def test_steady_writes_do_not_delay_base_backups():
     bench = Bench(options=Options("/archive", file_bytes=10**9, file_s=10.0, base_s=60.0))
     keep_writing(bench, 5)
     bench.node.take_snapshot(lambda _index, _error: None)

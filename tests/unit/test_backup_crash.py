@@ -1,4 +1,4 @@
-"""A crash at every call to the disk while a backup is written: a file under its name is whole, or is not there."""
+"""Crashes at every disk call while a backup is written. The backup file must be complete or absent."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def calls(raw):
 
 
 def whole_or_absent(disk):
-    """Whether it is there; then it has to be whole."""
+    """Return whether the backup exists, checking that it is complete if so."""
     if not disk.exists(PATH):
         return False
     assert b"".join(Backup(disk.open_read(PATH))) == CONTENT
@@ -82,7 +82,7 @@ def test_a_crash_at_every_call(raw, end):
 
 
 @pytest.mark.parametrize("fault", [errno.ENOSPC, errno.EIO], ids=["full", "broken"])
-def test_a_failure_at_every_call_leaves_nothing_that_looks_whole(raw, fault):
+def test_a_failure_at_every_call_leaves_no_incomplete_backup(raw, fault):
     for at in range(1, calls(raw) + 1):
         disk = fresh()
         disk.arm(at, fault)
@@ -90,4 +90,4 @@ def test_a_failure_at_every_call_leaves_nothing_that_looks_whole(raw, fault):
             save(disk, raw)
         disk.disarm()
         if not whole_or_absent(disk):
-            assert disk.listdir("/backups") == [], "room is made again"
+            assert disk.listdir("/backups") == [], "the partial file is deleted"

@@ -1,4 +1,4 @@
-"""Backups of format 2: damage anywhere is refused, and a restored snapshot cannot go missing unnoticed."""
+"""Format 2 backups: corruption anywhere is rejected, and the loss of a restored eventual snapshot is detected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Backups: what verifies is what was taken; anything else is refused, in constant memory and with a place."""
+"""A backup that verifies has its original content. Any other is rejected, in constant memory, with the offset."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CONTENT = random.Random(3).randbytes(700_000) + b"again and again " * 40_000
 
 
 class Counting:
-    """An observer that finds the facts in the number of bytes."""
+    """An observer that derives its results from the number of bytes fed to it."""
 
     def __init__(self):
         self.size = 0
@@ -55,7 +55,7 @@ def made(raw):
     return info, bytes(out)
 
 
-def test_a_backup_says_what_it_is_and_holds_what_was_taken(raw):
+def test_a_backup_describes_itself_and_holds_the_original_snapshot(raw):
     info, data = made(raw)
     backup = Backup(InMemory(data))
     assert backup.info == info
@@ -66,8 +66,8 @@ def test_a_backup_says_what_it_is_and_holds_what_was_taken(raw):
     assert b"".join(backup) == CONTENT, "it can be read again"
 
 
-def test_a_size_that_no_file_has_is_damage(raw, tmp_path):
-    """Valid in every checksum; a system call cannot even be asked for that offset."""
+def test_an_impossible_size_is_reported_as_damage(raw, tmp_path):
+    """All checksums match, but the declared offset is too large even to pass to a system call."""
     head = bytearray()
     with pytest.raises(CorruptSnapshotError):
         stream_backup(head.extend, origin_of(raw, snapshot_bytes=10**40), reader_of(raw), Counting())
@@ -91,7 +91,7 @@ def test_a_source_that_ends_early_is_refused(raw):
 
 
 @pytest.mark.parametrize("other", [{"index": 10}, {"term": 3}])
-def test_another_snapshot_than_was_announced_is_refused(raw, other):
+def test_a_snapshot_that_does_not_match_the_header_is_refused(raw, other):
     with pytest.raises(CorruptSnapshotError, match="it is of entry 9, term 4"):
         stream_backup(lambda _: None, origin_of(raw, **other), reader_of(raw), Counting())
 
@@ -112,8 +112,8 @@ def read_all(data):
     return backup.info, b"".join(backup)
 
 
-def test_two_processes_that_write_the_same_backup_leave_none_that_passes_for_one(raw, tmp_path):
-    """Two jobs with one name: the second begins its part anew while the first is at it."""
+def test_two_concurrent_writers_of_one_backup_leave_no_file(raw, tmp_path):
+    """The second writer truncates the ``.part`` file while the first is still writing it."""
     path = str(tmp_path / "a.backup")
 
     def read(offset, length):
@@ -125,13 +125,13 @@ def test_two_processes_that_write_the_same_backup_leave_none_that_passes_for_one
         return raw[offset : offset + length]
 
     read.met = False
-    with pytest.raises(SnapshotError, match=r"a\.backup\.part: another process writes it, too"):
+    with pytest.raises(SnapshotError, match=r"a\.backup\.part: another process is also writing it"):
         save_backup(OsFiles(), str(tmp_path), path, origin_of(raw), read, Counting())
     assert not (tmp_path / "a.backup").exists()
 
 
-def test_two_backups_cannot_be_cut_together(raw):
-    """Header and trailer of one around the snapshot of another: each part verifies, the whole must not."""
+def test_two_backups_cannot_be_spliced_together(raw):
+    """With one backup's header on the rest of another, each part verifies but the whole-file checksum must fail."""
     out = bytearray()
     stream_backup(out.extend, origin_of(raw, cluster_id="c2"), reader_of(raw), Counting())
     one, other = made(raw)[1], bytes(out)

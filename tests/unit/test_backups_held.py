@@ -1,4 +1,4 @@
-"""Snapshots held for backups: whole while they are read, gone when nobody does."""
+"""Snapshots held for backups stay readable while in use, and are released when idle."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_ending_closes_the_file_and_an_unknown_one_is_refused():
             use()
 
 
-def test_one_that_nobody_reads_is_let_go_and_reading_keeps_it():
+def test_an_idle_snapshot_is_released_and_reading_keeps_it():
     backups, number, file, now = held()
     now.now += HELD_S - 1
     asyncio.run(backups.read(number, 0, 1))

@@ -1,4 +1,4 @@
-"""A data directory has one owner at a time and one identity for ever."""
+"""A data directory has one owning process at a time and a permanent identity."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_second_opener_is_told_who_holds_it(tmp_path):
 
 def test_another_process_holds_it_until_it_is_killed(tmp_path):
     script = (
-        "import sys, time; from persistence.directory import LOG_GONE, LOG_OF_OTHERS, DataDirectory\n"
+        "import sys, time; from persistence.directory import DataDirectory\n"
         "held = DataDirectory.open(sys.argv[1], node_id='n1', cluster_id='c1')\n"
         "print('held', flush=True); sys.stdin.read()"
     )
@@ -62,7 +62,7 @@ def test_another_process_holds_it_until_it_is_killed(tmp_path):
     open_it(tmp_path / "d").close()
 
 
-def test_a_forked_child_can_let_go_without_freeing_the_parent(tmp_path):
+def test_a_forked_child_can_drop_the_lock_without_releasing_the_parents(tmp_path):
     with open_it(tmp_path / "d") as directory:
         pid = os.fork()
         if not pid:
@@ -79,7 +79,7 @@ def test_another_identity_is_refused_by_name_and_remedy(tmp_path, node, cluster,
     with pytest.raises(IdentityError, match=text) as caught:
         open_it(tmp_path / "d", node, cluster)
     assert "choose another directory" in str(caught.value)
-    open_it(tmp_path / "d").close()  # the refusal let go of the lock
+    open_it(tmp_path / "d").close()  # the failed open released the lock
 
 
 def test_a_newer_format_is_refused(tmp_path):
@@ -127,7 +127,7 @@ def test_data_without_an_identity_is_not_adopted(tmp_path):
         open_it(tmp_path / "d")
 
 
-def test_what_the_system_refuses_is_explained(tmp_path):
+def test_os_errors_are_explained(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(DirectoryError, match="a file is in the way"):
         open_it(tmp_path / "file")
@@ -149,7 +149,7 @@ def test_every_file_operation_may_fail(step, fault, text):
 
 
 @pytest.mark.parametrize("disk_id", ["", "d1"])
-def test_what_a_crash_left_of_an_identity_is_deleted(tmp_path, disk_id):
+def test_a_partial_identity_file_is_deleted(tmp_path, disk_id):
     for _ in range(2):
         DataDirectory.open(str(tmp_path / "d"), node_id="n1", cluster_id="c1", new_disk_id=disk_id).close()
         (tmp_path / "d" / "identity.part").write_bytes(b"half of")
@@ -171,14 +171,14 @@ def test_power_cut_at_every_file_operation_of_the_creation(step):
 
 
 # ------------------------------------------------------------------ moving to another cluster
-def test_a_log_that_was_begun_is_missed(tmp_path):
+def test_a_missing_log_is_detected(tmp_path):
     path = tmp_path / "d"
     with DataDirectory.open(str(path), node_id="n1", cluster_id="c1", new_disk_id="d1") as directory:
         assert not directory.lost_log
         begun(directory, 1)
         written = (path / "identity").stat()
         directory.begin_log(1)
-        assert (path / "identity").stat() == written  # once in its life
+        assert (path / "identity").stat() == written  # written only once per log
     with DataDirectory.open_stopped(str(path)) as directory:
         assert directory.log_salt == 1
         assert not directory.lost_log
@@ -188,8 +188,8 @@ def test_a_log_that_was_begun_is_missed(tmp_path):
         assert not directory.lost_log
 
 
-def test_the_log_of_a_former_disk_is_not_that_of_this_one(tmp_path):
-    """Its file system was not mounted, and the node repaired; now it is mounted again."""
+def test_the_log_of_a_former_disk_is_detected(tmp_path):
+    """The log's file system was unmounted, the node was repaired, and now the file system is mounted again."""
     path = tmp_path / "d"
     with DataDirectory.open(str(path), node_id="n1", cluster_id="c1", new_disk_id="d1") as directory:
         begun(directory, 1)
@@ -203,7 +203,7 @@ def test_the_log_of_a_former_disk_is_not_that_of_this_one(tmp_path):
         assert directory.lost_log == LOG_OF_OTHERS
         (segment,) = (path / "log").glob("*.wal")
         segment.write_bytes(b"damaged" + segment.read_bytes()[7:])
-        assert not directory.lost_log  # a look at the log says what is wrong
+        assert not directory.lost_log  # corruption is reported when the log is opened
 
 
 def begun(directory, salt):
@@ -211,7 +211,7 @@ def begun(directory, salt):
         directory.begin_log(log.salt)
 
 
-def test_a_stopped_nodes_directory_is_opened_whoevers_it_is(tmp_path):
+def test_open_stopped_accepts_any_nodes_directory(tmp_path):
     DataDirectory.open(str(tmp_path / "d"), node_id="n1", cluster_id="c1", new_disk_id="d1").close()
     before = (tmp_path / "d" / "identity").read_bytes()
     with DataDirectory.open_stopped(str(tmp_path / "d")) as directory:
@@ -221,18 +221,18 @@ def test_a_stopped_nodes_directory_is_opened_whoevers_it_is(tmp_path):
     assert (tmp_path / "d" / "identity").read_bytes() == before
 
 
-def test_what_is_no_data_directory_is_not_made_one(tmp_path):
+def test_open_stopped_does_not_create_a_data_directory(tmp_path):
     with pytest.raises(IdentityError, match="no identity file"):
         DataDirectory.open_stopped(str(tmp_path))
     assert not list(tmp_path.iterdir())
 
 
-def test_nobody_can_use_a_directory_on_its_way_to_another_cluster(tmp_path):
+def test_a_directory_that_is_moving_to_another_cluster_cannot_be_opened(tmp_path):
     open_it(tmp_path / "d").close()
     with DataDirectory.open_stopped(str(tmp_path / "d")) as directory:
         directory.begin_move("c2", "d2")
     for cluster in ("c1", "c2"):
-        with pytest.raises(IdentityError, match="on its way from cluster 'c1' to 'c2'"):
+        with pytest.raises(IdentityError, match="being moved from cluster 'c1' to 'c2'"):
             open_it(tmp_path / "d", cluster=cluster)
     with DataDirectory.open_stopped(str(tmp_path / "d")) as directory:
         assert directory.identity[:4] == ("n1", "c1", "d2", "c2")

@@ -1,8 +1,8 @@
-"""Whatever is read from a disk or a file: on any bytes there is an answer or the error that is documented, in bounded memory.
+"""Fuzzes every decoder of on-disk data: any input must give a result or a documented error, in bounded memory.
 
-Valid files are mutated: bits flipped, cut, parts exchanged, numbers made huge. A checksum would stop nearly all of that at
-once, so each file is also made and read with checksums that always match: what lies behind them is then met by every kind of
-nonsense that a fault of ours, or of another program, could write.
+Valid files are mutated by flipping bits, truncating, splicing and inserting huge numbers. Checksums would reject nearly
+all such input at once, so each file is also written and read with checksums that always match. That exposes the code
+behind them to anything that a buggy writer could produce.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ from tests.unit.eventual_nodes import Node, Wall
 from tests.unit.test_waits import Leader
 
 EXAMPLES = int(os.environ.get("RAFTKV_FUZZ_EXAMPLES", "0"))
-"""Of each test, random ones (`make fuzz`); else a few, always the same."""
+"""The number of random examples per test (`make fuzz`). With 0, each test runs a small fixed set."""
 FUZZ = settings(
     max_examples=EXAMPLES or 60,
     deadline=None,
@@ -69,7 +69,7 @@ FUZZ = settings(
     database=None,
 )
 MEMORY_MAX = 64 << 20
-"""What a decoder may take for an input of a few kilobytes; some windows and buffers are of megabytes."""
+"""The memory limit for decoding a few kilobytes. Some decompression windows and buffers take megabytes."""
 HUGE = [
     b"\xff" * 4,
     b"\xff" * 8,
@@ -112,7 +112,9 @@ def mutated(data: bytes, mutation: Mutation) -> bytes:
 
 @contextlib.contextmanager
 def resident(limit: int = 4 * MEMORY_MAX) -> Iterator[None]:
-    """As :func:`bounded`, at no cost: what the process grew by at its peak. For what makes many objects."""
+    """Limit the growth of peak RSS. Unlike :func:`bounded` this has no overhead, so it suits code that
+    allocates a lot.
+    """
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     yield
     assert (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) * 1024 < limit
@@ -182,7 +184,7 @@ def machine() -> StateMachine:
 
 
 @functools.cache
-def dumped(checksums: str) -> bytes:  # what it is called with tells the results apart
+def dumped(checksums: str) -> bytes:  # the argument is only a cache key
     return b"".join(machine().dump())
 
 
@@ -304,7 +306,7 @@ def test_a_snapshot_that_expands_to_gigabytes_is_read_in_constant_memory():
 
 
 def understated(disk: Disk) -> str:
-    """The path of a snapshot whose end declares 1000 bytes of content, in checksums that match; 300 MiB come out of it."""
+    """Write a snapshot that expands to 300 MiB but declares 1000 bytes, with valid checksums. Return its path."""
     writer = SnapshotStore("/snapshots", disk).begin(SnapshotMeta(8, 2, b"x"))
     writer.write(struct.pack("<QQ", 1 << 39, 0))  # a frame that waits for half a terabyte
     for _ in range(300):
@@ -353,7 +355,7 @@ def test_entry(mutation, which):
         with contextlib.suppress(InvariantError):
             state = StateMachine()
             for group in groups(payload):
-                state.examine(group)  # what it lets into the log stops a replica for no other reason
+                state.examine(group)  # anything admitted to the log must be safe to apply
             state.apply(7, payload)
 
 
@@ -373,8 +375,8 @@ def test_a_log_whose_records_say_nonsense_is_refused():
 
 @FUZZ
 @given(mutation=mutations, which=st.integers(0, 3))
-def test_what_other_members_wrote(mutation, which):
-    """The quick way takes nothing that the general one would take for anything else."""
+def test_replicated_eventual_operations(mutation, which):
+    """The fast path accepts only records that the general path decodes to the same operation."""
     wall = Wall()
     writer, quick, general = Node(wall), Node(wall, 1), Node(wall, 2)
     writer.run("SET", "k", "old")
@@ -500,7 +502,7 @@ SMALL_RDB = {
 }  # fmt: skip
 
 
-def test_what_is_mutated_is_valid():
+def test_the_unmutated_inputs_are_valid():
     assert [type(one).__name__ for one in Import(stream=Stream(SMALL_RDB["containers"]))] == ["Piece"] * 6
     assert [one.kind for one in Import(stream=Stream(SMALL_RDB["stream"]))] == ["stream"]
     found = list(Import(stream=Stream(SMALL_RDB["modules"]), skip_unsupported=True))
@@ -570,7 +572,7 @@ def test_lzf(data, size):
         b"#" * 100_000,
     ],
 )
-def test_what_is_declared_is_not_believed(data):
+def test_declared_sizes_are_not_trusted(data):
     drain(data)
 
 
@@ -582,7 +584,7 @@ def test_lzf_refers_to_nothing_before_its_start():
 
 @FUZZ
 @given(mutation=mutations, which=st.integers(0, 1))
-def test_what_members_say_of_waiting_clients(mutation, which):
+def test_peer_messages_about_blocked_clients(mutation, which):
     leader = Leader()
     leader.apply(asking(b"n1/a", 1, 1, 0, 0, [b"BLPOP", b"q", b"0"]))
     leader.node.wait(1)

@@ -1,4 +1,4 @@
-"""raftkv diff: against a model on random states, and every kind of point that it takes."""
+"""Tests ``raftkv diff`` against a model on random states, and with every kind of source that it accepts."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def machine_of(commands, stamp=NOW):
 
 
 def model(machine):
-    """(database, key) to everything about it, as commands answer it."""
+    """Map each (database, key) to its type, expiry and value, as commands report them."""
     found = {}
     for number in range(3):
         names = machine.read(number, [[b"KEYS", b"*"]], 0, None)[0]
@@ -155,7 +155,7 @@ def run(*words, code):
     return done.stdout.splitlines()
 
 
-def test_all_kinds_of_points_are_the_same_where_they_are(places):
+def test_all_kinds_of_sources_agree_at_the_same_point(places):
     root, snapshot = places
     at_two = [root / "b.backup", snapshot, f"{root}/archive@2", f"{root}/archive@2023-11-14T22:13:20.015Z"]
     for one in at_two:
@@ -185,7 +185,7 @@ def test_what_changed(places):
     ]  # fmt: skip
 
 
-def test_a_line_is_a_line_whatever_the_key_holds():
+def test_each_difference_is_one_line_whatever_the_key_contains():
     (found,) = differences(
         machine_of([]).keyspace.databases, machine_of([(0, (b"SET", b"a\nb", b"\r\n"))]).keyspace.databases, Counts()
     )
@@ -208,7 +208,7 @@ def test_as_json(places):
     assert counts == {"added": {"0": 1}, "removed": {"0": 1}, "changed": {"0": 2, "3": 1}, "equal": {}}
 
 
-def test_a_node_that_has_lost_its_log_is_no_point(places, tmp_path):
+def test_a_node_that_has_lost_its_log_is_refused(places, tmp_path):
     root, snapshot = places
     path = tmp_path / "node"
     copytree(root / "node", path)
@@ -219,12 +219,12 @@ def test_a_node_that_has_lost_its_log_is_no_point(places, tmp_path):
     rmtree(path / "log")
     done = CliRunner().invoke(app, ["diff", snapshot, str(path)])
     assert done.exit_code == 2, "what the snapshot lacks is not equal, it is unknown"
-    assert f"{path}/log: this node has had a log, and there is none" in done.stderr
+    assert f"{path}/log: this node's log is missing" in done.stderr
 
 
 @pytest.mark.parametrize(
     "point", ["missing", "b.backup@3", "archive@9", "archive@noon", "archive@²", "archive@" + "9" * 5000, "snapshots"]
 )
-def test_what_is_no_point_is_refused(places, point):
+def test_an_invalid_point_is_refused(places, point):
     root, _ = places
     assert run(root / "b.backup", f"{root}/{point}", code=2) == []

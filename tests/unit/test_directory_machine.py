@@ -1,4 +1,4 @@
-"""Log and snapshots of one directory under every fault, in any order; and the machine finds bugs that are planted."""
+"""Runs the data directory state machine with faults in any order, and checks that it detects injected bugs."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ TestDirectory = DirectoryMachine.TestCase
 
 
 @pytest.mark.soak
-def test_many_more_lives():
+def test_many_more_examples():
     run_state_machine_as_test(DirectoryMachine, settings=settings(COMMON, max_examples=20_000, print_blob=True))
 
 
 # ------------------------------------------------------------------ it can fail
 def in_place_of(owner, attribute, new):
-    """For a ``with``: the product has this bug."""
+    """Return a factory for a context manager that patches in a bug."""
     return partial(mock.patch.object, owner, attribute, new)
 
 
@@ -50,7 +50,7 @@ begin_segment = writer.begin_segment
 
 
 def hold_truncations_back(self, items, *, sync):
-    """A truncation is written with what follows it, and counts at once."""
+    """Bug: report a truncation as durable at once, but write it only with the next records."""
     items = [*getattr(self, "held_back", []), *items]
     kept = len(items)
     while kept and getattr(items[kept - 1], "kind", 0) == TRUNCATE:
@@ -62,7 +62,7 @@ def hold_truncations_back(self, items, *, sync):
 
 
 def compact_first(self, share):
-    """The log goes up to a snapshot that is not there yet."""
+    """Bug: compact the log before the snapshot exists."""
     meta = self.next_snapshot(share)
     if meta is not None and meta.index - 1 > self.log.first_index > 0:
         self.cut_log(meta.index - 1)
@@ -74,7 +74,7 @@ def begin_segment_without_state(store, previous, state):
 
 
 def move_before_saying_so(self, new_disk_id, _notes):
-    """Log and snapshots go first, and the old identity is left with nothing for a moment."""
+    """Bug: move the log and snapshots before updating the identity, which briefly leaves the old disk id empty."""
     old, target = self.identity, join(self.path, self._next_aside())
     self._files.make_dir(target)
     for path in (self.log_path, self.snapshot_path):
@@ -87,7 +87,7 @@ def move_before_saying_so(self, new_disk_id, _notes):
 
 
 def believe_what_is_whole(self, sink, limit):
-    """A part of the right length is the file."""
+    """Bug: accept a received file without verification once it has the right length."""
     if self.is_whole or self.offset < self.total_bytes:
         return False
     with contextlib.suppress(CorruptSnapshotError):
@@ -115,7 +115,7 @@ BUGS = {
 
 
 @pytest.mark.parametrize("bug", BUGS)
-def test_a_planted_bug_is_found(bug):
+def test_an_injected_bug_is_detected(bug):
     search = settings(COMMON, max_examples=1000, derandomize=True, phases=[Phase.generate], report_multiple_bugs=False)
     with BUGS[bug](), pytest.raises((LostError, PersistenceError, AssertionError)) as found:
         run_state_machine_as_test(DirectoryMachine, settings=search)

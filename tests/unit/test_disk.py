@@ -1,4 +1,4 @@
-"""The simulated disk breaks every promise that a disk does not give, and keeps those that it gives."""
+"""The simulated disk keeps the guarantees that a real disk gives, and no others."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_what_was_synced_survives_any_power_cut(survival):
 
 
 def survivors(survival, act, seeds=60):
-    """What is found after power cuts at the end of ``act``: (names, content of /d/a), each once."""
+    """Return the distinct (file names, content of /d/a) outcomes of power cuts after ``act``."""
     found = set()
     for seed in range(seeds):
         disk, file = disk_with()
@@ -149,7 +149,7 @@ def test_a_kill_loses_nothing_and_frees_the_locks():
     assert content(disk) == NEW
 
 
-def test_a_fault_strikes_the_chosen_call_and_lasts_if_it_is_to():
+def test_a_fault_hits_the_chosen_call_and_can_be_lasting():
     disk, file = disk_with()
     disk.arm(2, errno.EIO, lambda call: call.operation == "write" and call.path == "/d/a")
     file.fdatasync()
@@ -182,7 +182,7 @@ def test_a_write_that_fails_may_be_there_in_part():
     assert lengths == {b"", b"a", b"ab", b"abc"}
 
 
-def test_a_full_disk_takes_what_needs_no_room_and_has_room_again_after_a_deletion():
+def test_a_full_disk_allows_overwrites_and_has_room_after_a_deletion():
     disk, file = disk_with()
     disk.capacity_bytes = 3000
     other = disk.open("/d/b", create=True)
@@ -229,7 +229,7 @@ STEP = st.one_of(
 
 
 def take(files, root, step):
-    """One step, on any file system; what it raises is part of its outcome."""
+    """Run one step on any file system, and return the errno that it fails with, or None."""
     kind, name, *rest = step
     path = f"{root}/{name}"
     try:
@@ -264,7 +264,7 @@ def test_without_faults_it_is_like_the_real_one(tmp_path_factory, steps):
         file.close()
 
 
-def test_calls_are_told_before_they_happen():
+def test_the_hook_runs_before_each_call():
     disk, _ = disk_with()
     told = []
     disk.on_call = lambda call: told.append((call, disk.exists("/d/b")))
@@ -272,8 +272,8 @@ def test_calls_are_told_before_they_happen():
     assert told == [(Call("rename", "/d/a", "/d/b"), False)]
 
 
-def test_the_name_of_a_directory_that_was_there_already_is_made_durable_too(tmp_path, monkeypatch):
-    """Whoever made it may have been killed before it could do so, and what is written into it now must not go with it."""
+def test_make_dir_also_syncs_the_name_of_an_existing_directory(tmp_path, monkeypatch):
+    """The directory's creator may have been killed before syncing it, and new files must not be lost with it."""
     synced = []
     (tmp_path / "d").mkdir()
     monkeypatch.setattr(OsFiles, "fsync_dir", lambda _, path: synced.append(path))
@@ -290,7 +290,7 @@ def test_the_name_of_a_directory_that_was_there_already_is_made_durable_too(tmp_
         OsFiles().make_dir(str(tmp_path / "f"))
 
 
-def test_a_synced_write_takes_the_place_of_an_older_one_that_is_not_synced():
+def test_a_synced_write_supersedes_an_older_unsynced_one():
     disk = Disk()
     file = disk.open("f", create=True)
     file.append(b"a" * 10)

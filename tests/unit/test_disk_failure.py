@@ -1,4 +1,4 @@
-"""Which errors are the disk's, and that a process ends even if its disk answers no more."""
+"""Tests which errors count as disk errors, and that a process exits even if its disk hangs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def caused_by(error: OSError) -> Exception:
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS])
-def test_what_another_start_may_find_mended(number):
+def test_errors_that_a_restart_may_resolve_are_disk_errors(number):
     error = OSError(number, "no")
     assert is_disk_error(error)
     assert is_disk_error(caused_by(error))
@@ -30,11 +30,11 @@ def test_what_another_start_may_find_mended(number):
 @pytest.mark.parametrize(
     "error", [None, OSError(errno.EACCES, "no"), CorruptLogError("f", 1, "x"), explain(OSError(2, "no"), "d")]
 )
-def test_what_another_start_will_not_mend(error):
+def test_other_errors_are_not_disk_errors(error):
     assert not is_disk_error(error)
 
 
-def test_a_process_that_does_not_end_is_ended():
+def test_a_process_that_does_not_exit_is_forced_to():
     codes, done = [], threading.Event()
     end_soon(0.0, lambda code: (codes.append(code), done.set()))
     assert done.wait(30)

@@ -1,4 +1,4 @@
-"""Files of every format version that there ever was stay readable, and today's program still writes the newest as it did."""
+"""Files of every past format version stay readable, and the current formats are still written identically."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ def expected(name: str) -> Any:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_an_old_file_is_read_as_ever(name, tmp_path):
+def test_an_old_file_is_still_readable(name, tmp_path):
     assert read(copied(name, tmp_path)) == expected(name)
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name.startswith("log-")])
-def test_an_old_log_is_gone_on_with(name, tmp_path):
+def test_an_old_log_can_be_appended_to(name, tmp_path):
     with Log.open(str(copied(name, tmp_path))) as log:
         assert (log.first_index, log.last_index, log.last_term) == (4, 13, 5)
         assert (log.hard_state.term, log.hard_state.voted_for) == (5, "n2")
@@ -100,7 +100,7 @@ def test_every_file_has_its_content_beside_it():
 
 @pytest.mark.parametrize("name", NEWEST)
 def test_what_is_written_today_is_the_same(name, tmp_path):
-    """A layout that changes needs a new version. Compressed bytes may differ with the library, what is in them may not."""
+    """A layout change needs a new version. Compressed bytes may vary with the library, but their content may not."""
     made = tmp_path / name
     NEWEST[name](made)
     if name in {

@@ -1,4 +1,4 @@
-"""A snapshot on its way in: it goes on where it was, with the very same file, and nothing damaged is ever believed."""
+"""Receiving a snapshot: a transfer resumes only with the identical file, and corrupt data is never accepted."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def noise(size, seed=1):
 
 
 def a_file(index=10, content=None, term=1, extra=b"extra", level=3):
-    """(what describes it, its bytes)."""
+    """Return the (info, bytes) of a snapshot file."""
     disk = Disk()
     writer = SnapshotStore(THERE, disk).begin(SnapshotMeta(index, term, extra), level)
     writer.write(noise(1000) if content is None else content)
@@ -43,7 +43,7 @@ def begin(disk, info):
 
 
 def pour(incoming, data, *, until=None, piece=37):
-    """Write pieces from where it stands, verifying after each; what came out."""
+    """Write pieces from the current offset, verifying after each, and return the decompressed content."""
     out = []
     end = len(data) if until is None else until
     while True:
@@ -55,7 +55,7 @@ def pour(incoming, data, *, until=None, piece=37):
 
 
 def pour_again(incoming, data, *, until=None):
-    """As a receiver does it: what is damaged is cut off, and sent again."""
+    """Send the data, and resend from the truncation point after corruption, as a real transfer does."""
     try:
         pour(incoming, data, until=until)
     except CorruptSnapshotError:
@@ -82,7 +82,7 @@ def test_content_comes_out_as_pieces_arrive():
 
 
 @pytest.mark.parametrize("until", [0, 5, 19, 20, 41, 120, 500, 1100])
-def test_a_restart_goes_on_with_the_same_file(until):
+def test_a_restart_resumes_the_same_file(until):
     info, data = a_file()
     disk = Disk()
     until = min(until, len(data) - 1)
@@ -90,7 +90,7 @@ def test_a_restart_goes_on_with_the_same_file(until):
     disk.kill()
     again = begin(disk, info)
     assert again.offset == again.resumed_bytes == until
-    assert not again.is_whole, "it is not believed for being there"
+    assert not again.is_whole, "resumed data is not trusted before it verifies"
     assert pour(again, data) == noise(1000), "its content begins anew"
     again.sync()
     assert again.publish() == info
@@ -98,7 +98,7 @@ def test_a_restart_goes_on_with_the_same_file(until):
 
 
 def other_files(info):
-    """The same name, but other bytes: of the same size, and of another."""
+    """Return two different files with the same name as ``info``: one of the same size and one of another size."""
     same_size, data = a_file(content=noise(1000, seed=2))
     longer, _ = a_file(content=noise(1001))
     assert (same_size.name, same_size.size_bytes) == (info.name, info.size_bytes)
@@ -106,7 +106,7 @@ def other_files(info):
     return (same_size, data), (longer, a_file(content=noise(1001))[1])
 
 
-def test_another_file_of_the_same_snapshot_begins_anew():
+def test_another_file_of_the_same_snapshot_restarts_the_transfer():
     info, data = a_file()
     for other, other_data in other_files(info):
         disk = Disk()
@@ -120,7 +120,7 @@ def test_another_file_of_the_same_snapshot_begins_anew():
 
 
 def test_two_halves_of_two_files_are_never_one():
-    """Whoever sends names one file and goes on with another: the running checksum finds it at the first chunk."""
+    """The sender announces one file but continues with another. The running checksum fails at the first such chunk."""
     info, data = a_file()
     (_, other_data), _ = other_files(info)
     incoming = begin(Disk(), info)
@@ -174,7 +174,7 @@ def test_damage_on_disk_is_cut_off_and_sent_again(data):
 @FUZZ
 @given(st.binary(max_size=300), st.integers(1, 400), st.booleans())
 def test_garbage_is_refused_without_taking_memory(junk, total, like_a_header):
-    """Any bytes under any announcement: an error that names the file, or not enough yet."""
+    """Arbitrary bytes under any announced size either raise an error that names the file or remain incomplete."""
     if like_a_header:
         junk = a_file()[1][:41] + junk
     incoming = SnapshotStore(HERE, Disk()).receive(snapshot_name(10, 1), total, bytes(SEAL_BYTES))
@@ -191,7 +191,7 @@ def test_garbage_is_refused_without_taking_memory(junk, total, like_a_header):
     assert not incoming.is_whole
 
 
-def test_a_chunk_that_unfolds_to_much_is_given_away_in_bounded_pieces():
+def test_a_highly_compressed_chunk_is_delivered_in_bounded_pieces():
     info, data = a_file(content=bytes(64 << 20))
     incoming = begin(Disk(), info)
     incoming.write(0, data)
@@ -207,7 +207,7 @@ def test_a_chunk_that_unfolds_to_much_is_given_away_in_bounded_pieces():
     assert 0 < largest <= 32 << 20
 
 
-def test_a_part_that_is_of_no_use_is_deleted():
+def test_an_obsolete_part_is_deleted():
     info, data = a_file(index=10)
     disk = Disk()
     pour(begin(disk, info), data, until=500)
@@ -254,8 +254,8 @@ def test_a_part_that_is_longer_than_the_file_is_not_used():
     assert pour(incoming, data) == noise(1000)
 
 
-def test_its_file_may_be_gone_at_the_end():
-    """A forked child has just written a newer one, and so deleted it."""
+def test_the_part_file_may_be_deleted_before_publishing():
+    """A forked child has just written a newer snapshot and deleted the obsolete part."""
     info, data = a_file()
     disk = Disk()
     incoming = begin(disk, info)
@@ -268,8 +268,8 @@ def test_its_file_may_be_gone_at_the_end():
     incoming.abort()
 
 
-def test_what_an_earlier_life_failed_to_sync_is_written_again():
-    """After a failed sync the page cache shows what the disk does not have, and the next sync writes nothing of it."""
+def test_data_that_an_earlier_process_failed_to_sync_is_rewritten():
+    """After a failed sync the page cache holds data that is not on disk, and the next sync does not write it."""
     info, data = a_file()
     disk = Disk()
     incoming = begin(disk, info)
@@ -295,7 +295,7 @@ OLD_CONTENT = noise(300, seed=7)
 
 
 def receive_over(disk, done):
-    """A node that has a snapshot receives a newer one, restarts in the middle, and goes on."""
+    """Receive a newer snapshot over an existing one, with a restart in the middle of the transfer."""
     store = SnapshotStore(HERE, disk)
     if store.newest() is None:
         writer = store.begin(SnapshotMeta(3, 1))
@@ -334,7 +334,7 @@ def check(disk, done):
     if newest is not None:
         assert b"".join(store.read(newest)) == (OLD_CONTENT if newest.index == 3 else noise(1000))
     again = []
-    receive_over(disk, again)  # whatever is left of the part, it ends well
+    receive_over(disk, again)  # succeeds whatever is left of the part
     assert SnapshotStore(HERE, disk).newest().index == 10
     assert again == [3, 10]
 

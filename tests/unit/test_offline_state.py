@@ -1,4 +1,4 @@
-"""A snapshot file becomes the state that was written into it, or an error that names the file."""
+"""Loading a snapshot file gives the state that was written, or an error that names the file."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_a_copy_of_a_snapshot_is_loaded_with_its_members(snapshot):
     assert (state.machine.index, state.machine.stamp_ms) == (7, STAMP_MS)
 
 
-def test_what_cannot_be_loaded_is_named(snapshot):
+def test_load_errors_name_the_file(snapshot):
     content = bytearray(snapshot.read_bytes())
     content[-30] ^= 4
     snapshot.write_bytes(content)

@@ -1,4 +1,4 @@
-"""A layer over a file system reads as if it had changed what is below, and changes nothing."""
+"""An overlay reads as if its changes had been applied, and leaves the underlying file system untouched."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Any point of a history comes back as it was, out of base and archive; and a restored directory is whole or refused."""
+"""Every point in a history can be restored exactly from backups and archives. An incomplete restore cannot be
+started.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +73,7 @@ PAYLOADS = st.one_of(
 
 
 def history(drawn):
-    """Entries 1, 2, ... out of (ms that passed, groups) and of payloads that are nothing to the state."""
+    """Build entries 1, 2, ... from (elapsed ms, groups) pairs and from raw payloads that do not affect the state."""
     entries, now, stamp = [], 1_700_000_000_000, 0
     for index, one in enumerate(drawn, 1):
         if isinstance(one, bytes):
@@ -97,7 +99,7 @@ def everything(machine):
 
 
 def raw_snapshot(entries, scratch):
-    """The snapshot file of the state after the last of ``entries``."""
+    """Return the (header, read function) of a snapshot of the state after the last of ``entries``."""
     last = entries[-1]
     store = SnapshotStore(f"/scratch{last.index}", scratch)
     writer = store.begin(SnapshotMeta(last.index, last.term, wrap(Configuration.of(["n1"]), last.payload)))
@@ -110,7 +112,7 @@ def raw_snapshot(entries, scratch):
 
 
 def archived(disk, entries, cuts, bases):
-    """An archive with files that end at ``cuts`` and bases at ``bases``."""
+    """Write an archive whose entries files end at ``cuts``, with base backups at ``bases``."""
     with ArchiveWriter.open("/archive", cluster_id="c-old", files=disk) as writer:
         writer.begin_run(None, lambda *_: b"", StateSummary())
         for one in entries:
@@ -124,7 +126,7 @@ def archived(disk, entries, cuts, bases):
 
 @PROPERTY
 @given(data=st.data())
-def test_every_point_of_an_archive_is_what_the_log_made_of_it(data):
+def test_every_point_of_an_archive_matches_a_replay_of_the_log(data):
     entries = history(data.draw(st.lists(PAYLOADS, min_size=2, max_size=25)))
     places = st.sets(st.integers(1, len(entries)), max_size=4)
     disk = Disk()
@@ -150,7 +152,7 @@ def test_every_point_of_an_archive_is_what_the_log_made_of_it(data):
 
 
 def small():
-    """Thirty entries, one each 10 ms; an archive of them, a backup after the tenth."""
+    """Build an archive of thirty entries 10 ms apart, and a backup taken at the tenth."""
     groups = [[encode_group(Group(PLAIN, 0, 1, resp(b"SET", b"k%d" % at, b"v")))] for at in range(30)]
     entries = history([(10, one) for one in groups])
     disk = Disk()
@@ -159,13 +161,13 @@ def small():
     return disk, entries
 
 
-def test_what_is_not_there_is_refused_with_what_there_is():
+def test_a_missing_point_is_refused_with_the_available_ranges():
     disk, entries = small()
     with pytest.raises(RaftKVError, match=r"entry 31 is not in /archive, which holds entries 1 to 30"):
         of_archive("/archive", Target(31), disk)
     with pytest.raises(RaftKVError, match=r"does not lead from entry 10 to entry 31; it holds entries 1 to 30"):
         of_backup_and_archive("/b.backup", "/archive", Target(31), disk)
-    with pytest.raises(RaftKVError, match=r"is before /b.backup, which is of entry 10"):
+    with pytest.raises(RaftKVError, match=r"is before /b.backup, which was taken at entry 10"):
         of_backup_and_archive("/b.backup", "/archive", Target(stamp_ms=entries[8].stamp_ms), disk)
     with pytest.raises(RaftKVError, match="does not lead"):
         of_backup_and_archive("/b.backup", "/archive", Target(stamp_ms=entries[-1].stamp_ms + 1), disk)
@@ -176,7 +178,7 @@ def test_what_is_not_there_is_refused_with_what_there_is():
         of_archive("/archive", Target(25), disk)
 
 
-def test_the_newest_point_behind_a_backup_is_not_the_end_before_a_gap():
+def test_restoring_the_newest_point_from_a_backup_does_not_stop_silently_at_a_gap():
     disk, entries = small()
     with ArchiveWriter.open("/archive", cluster_id="c-old", files=disk) as writer:
         writer.unusable = "a gap"
@@ -214,7 +216,7 @@ def test_a_time_beyond_a_run_whose_base_is_gone_is_refused_as_well():
         of_backup_and_archive("/b.backup", "/other", Target(stamp_ms=entries[19].stamp_ms + 1), disk)
 
 
-def test_a_backup_that_is_as_new_as_the_archive_needs_none():
+def test_a_backup_as_new_as_the_archive_does_not_need_it():
     disk, entries = small()
     backups.save("/new.backup", *raw_snapshot(entries, disk), files=disk)
     with pytest.raises(
@@ -224,7 +226,7 @@ def test_a_backup_that_is_as_new_as_the_archive_needs_none():
 
 
 @pytest.mark.parametrize("offset", [5, -150, -2])
-def test_a_damaged_base_can_be_done_without(offset):
+def test_a_damaged_base_can_be_removed(offset):
     disk, entries = small()
     (base,) = [name for name in disk.names if name.startswith("/archive") and name.endswith(".backup")]
     disk.flip(base, offset % len(disk.names[base].content))
@@ -234,8 +236,8 @@ def test_a_damaged_base_can_be_done_without(offset):
     assert everything(of_archive("/archive", NEWEST, disk).machine) == everything(replayed(entries))
 
 
-def test_a_time_before_the_first_entry_that_has_one_is_refused():
-    """The entry that begins a cluster has none: a mistyped year must not give the empty state before everything."""
+def test_a_time_before_the_first_timestamp_is_refused():
+    """A cluster's first entry has no timestamp. A mistyped year must not restore the empty initial state."""
     entries = history([NO_OP, NO_OP, NO_OP, (10, [encode_group(Group(TICK, 0, 0, b""))])])
     disk = Disk()
     archived(disk, entries, {4}, set())
@@ -251,7 +253,7 @@ def test_a_backup_and_another_clusters_archive_are_not_mixed():
     from dataclasses import replace
 
     backups.save("/other.backup", replace(origin, cluster_id="c-other"), read, files=disk)
-    with pytest.raises(RaftKVError, match="is of cluster 'c-other', /archive of 'c-old': they do not go together"):
+    with pytest.raises(RaftKVError, match="belongs to cluster 'c-other', /archive to 'c-old': they do not go together"):
         of_backup_and_archive("/other.backup", "/archive", NEWEST, disk)
 
 
@@ -276,27 +278,27 @@ def test_times(text, ms):
 
 
 @pytest.mark.parametrize("text", ["1970-01-01T00:00:01.2859Z", "1970-01-01T00:00:01.285999Z", "1.2859", "1.285"])
-def test_a_time_within_a_millisecond_is_before_the_next_one(text):
-    """Rounded up it would take in an entry stamped after it: the very write, perhaps, that is to be undone."""
+def test_a_fraction_of_a_millisecond_is_rounded_down(text):
+    """Rounding up would include a later entry, possibly the very write that the restore should undo."""
     assert parse_time(text) == 1285
 
 
 @given(st.integers(1, 4_000_000_000_000))
-def test_a_time_that_was_shown_is_read_as_it_was(ms):
+def test_a_formatted_time_parses_back_to_the_same_value(ms):
     assert parse_time(show_time(ms)) == parse_time(f"{ms // 1000}.{ms % 1000:03d}") == ms
 
 
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("noon", "is no time"),
-        ("1" * 400, "of which zone"),
-        ("2026-11-21T14:03:07", "of which zone; write 2026-11-21T14:03:07Z"),
-        ("2026-11-21", "of which zone; write 2026-11-21T00:00:00Z"),
-        ("", "is no time"),
+        ("noon", "is not a time"),
+        ("1" * 400, "has no time zone"),
+        ("2026-11-21T14:03:07", "has no time zone; write 2026-11-21T14:03:07Z"),
+        ("2026-11-21", "has no time zone; write 2026-11-21T00:00:00Z"),
+        ("", "is not a time"),
     ],
 )
-def test_what_is_no_time(text, why):
+def test_invalid_times_are_refused(text, why):
     with pytest.raises(RaftKVError, match=why):
         parse_time(text)
 
@@ -309,11 +311,11 @@ def test_points():
         Target(3, 4)
     with pytest.raises(RaftKVError, match="no such entry"):
         parse_point("/a/b@" + "9" * 5000)
-    with pytest.raises(RaftKVError, match="'²' is no time"):
+    with pytest.raises(RaftKVError, match="'²' is not a time"):
         parse_point("/a/b@²")
 
 
-def test_a_path_that_is_there_is_a_path_whatever_its_name(tmp_path):
+def test_an_existing_path_may_contain_an_at_sign(tmp_path):
     disk, entries = small()
     (tmp_path / "nightly@nas").mkdir()
     path = str(tmp_path / "nightly@nas" / "b.backup")
@@ -331,7 +333,7 @@ def make(disk, *, members=None, cluster_id="c-new", path="/data"):
 
 
 def found_by_node(disk):
-    """What a start of the new node finds; None when there is nothing; IdentityError when it refuses."""
+    """Return the state that the new node starts with, or None if it is empty. Raises IdentityError if it refuses."""
     there = disk.exists("/data") and disk.exists(join("/data", "identity"))
     with DataDirectory.open("/data", node_id="n1", cluster_id="c-new", files=disk) as directory:
         if not there:
@@ -345,7 +347,7 @@ def wanted_state():
     disk, entries = small()
     make(disk)
     state = found_by_node(disk)
-    assert state == everything(replayed(entries[:10])), "nobody had a session or a watch"
+    assert state == everything(replayed(entries[:10])), "there were no sessions or watches to drop"
     return state
 
 
@@ -404,10 +406,10 @@ def test_a_failure_at_every_call_of_a_restore_is_refused(fault):
         else:
             break
     assert at > 20
-    assert sum("mend the cause, empty it, and restore again" in one for one in told) > 10
+    assert sum("fix the cause, empty it, and restore again" in one for one in told) > 10
 
 
-def test_sessions_and_watches_are_forgotten_and_time_goes_on():
+def test_sessions_and_watches_are_dropped_and_timestamps_continue():
     groups = [encode_group(Group(OPEN, 0, 0, b"", numbers=(50_000,))), encode_group(Group(WATCH, 0, 1, resp(b"a")))]
     entries = history([(5, groups), (9, groups)])
     disk = Disk()
@@ -454,7 +456,7 @@ def test_the_id_of_the_new_cluster():
     assert proof != new_cluster_id("mine", "abc", point, three | {"n3": "h:4"})
 
 
-def test_where_nothing_can_be_made_is_known_before_anything_is_read(tmp_path):
+def test_an_unusable_destination_is_refused_before_the_source_is_read(tmp_path):
     (tmp_path / "used").mkdir()
     (tmp_path / "used" / "file").touch()
     for name, why in (
@@ -477,7 +479,7 @@ def test_what_cannot_be_restored_is_refused_before_anything_is_made():
     assert not disk.exists("/data")
 
 
-def test_the_old_configuration_is_not_in_it():
+def test_the_old_configuration_is_not_restored():
     disk, _ = small()
     make(disk, members={"n1": "h:1", "n2": "h:2"})
     store = SnapshotStore("/data/snapshots", disk)

@@ -1,4 +1,4 @@
-"""Loss of quorum: a survivor is looked at without a trace, and becomes a cluster of its own at no crash's mercy."""
+"""Recovery from loss of quorum: inspecting a survivor changes nothing, and forming a new cluster is crash-safe."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ OPTIONS = LogOptions(segment_bytes=64 << 10, preallocate=False, salt=1)
 
 
 def regular(number: int) -> bytes:
-    """The first entry of every log is the engine's."""
+    """Return the payload of entry ``number``. Entry 1 of every log is a Raft no-op."""
     return b"\x00entry %d" % number if number > 1 else NO_OP
 
 
 def build(
     files, path="/d", *, node="n1", entries=(), snapshot=None, hard=(3, "n2"), disk="disk1", cluster=OLD, close=True
 ):
-    """A node's directory: ``entries`` are (index, term, payload), ``snapshot`` is a meta."""
+    """Create a node's directory. ``entries`` are (index, term, payload), and ``snapshot`` is a SnapshotMeta."""
     with DataDirectory.open(path, node_id=node, cluster_id=cluster, new_disk_id=disk, files=files) as directory:
         if snapshot is not None:
             writer = SnapshotStore(directory.snapshot_path, files).begin(snapshot)
@@ -81,14 +81,14 @@ def force(disk, path="/d", cluster="", *, outsider=False):
 
 
 def held(disk, cluster, path="/d"):
-    """(directory's disk, log, snapshot's meta) as the node would open them."""
+    """Return the (disk id, log, snapshot meta) that a starting node would find."""
     with DataDirectory.open(path, node_id="n1", cluster_id=cluster, files=disk) as directory:
         log = Log.open(directory.log_path, OPTIONS, disk)
         newest = SnapshotStore(directory.snapshot_path, disk).newest()
         return directory.disk_id, log, newest and newest.meta
 
 
-# --------------------------------------------------------------------- looking
+# --------------------------------------------------------------------- inspection
 def test_a_report_says_what_the_node_holds():
     disk = Disk()
     meta = SnapshotMeta(5, 3, wrap(Configuration.decode(THREE.encode(), 2), regular(5)))
@@ -122,7 +122,7 @@ def test_the_newest_configuration_may_be_in_the_snapshot_only():
 
 @settings(deadline=None, max_examples=60)
 @given(st.integers(0, 10_000), st.integers(1, 40), st.booleans())
-def test_looking_changes_nothing_and_sees_what_a_start_would_find(seed, cut_at, closed):
+def test_inspection_changes_nothing_and_sees_what_a_start_would_find(seed, cut_at, closed):
     disk = Disk()
     meta = SnapshotMeta(5, 3, wrap(Configuration.decode(THREE.encode(), 2), regular(5)))
     disk.arm(cut_at)
@@ -162,7 +162,7 @@ def test_a_node_that_runs_is_left_alone():
         look(disk)
 
 
-def test_a_directory_that_is_no_nodes_is_not_touched(tmp_path):
+def test_a_directory_that_is_not_a_data_directory_is_not_touched(tmp_path):
     for path in (tmp_path, tmp_path / "missing"):
         with pytest.raises(RaftKVError, match="no identity file"):
             StoppedNode(str(path), 0)
@@ -175,7 +175,7 @@ def test_a_directory_without_data_is_refused():
     build(disk, hard=(0, None))
     assert look(disk).unusable.startswith("the directory holds no entry and no snapshot")
     before = image(disk)
-    with pytest.raises(RaftKVError, match="nothing to go on with"):
+    with pytest.raises(RaftKVError, match="nothing to recover"):
         force(disk)
     assert image(disk) == before
 
@@ -199,7 +199,7 @@ def test_a_damaged_log_is_refused_with_file_offset_and_remedy():
     assert image(disk) == before
 
 
-def test_what_the_message_says_of_a_damaged_log_works():
+def test_the_advice_for_a_damaged_log_works():
     disk = Disk()
     meta = SnapshotMeta(5, 3, wrap(Configuration.decode(THREE.encode(), 2), regular(5)))
     build(disk, entries=member_entries(), snapshot=meta)
@@ -209,13 +209,13 @@ def test_what_the_message_says_of_a_damaged_log_works():
     with DataDirectory.open_stopped("/d", disk) as directory:
         directory.begin_log(0)
     assert (look(disk).last_term, look(disk).last_index) == (3, 5)
-    (damage,) = look(disk).damage  # of a program that did not note that there was a log
+    (damage,) = look(disk).damage  # as from an older release, which did not record the log's salt
     assert damage.startswith("/d/log: there is a snapshot up to entry 5, but this log never held a term")
     assert force(disk, cluster=NEW) == 6
     assert applied_by_a_start(disk, NEW) == ("state up to 5", [])
 
 
-def test_a_log_that_is_gone_is_damage_and_the_snapshot_can_be_gone_on_with():
+def test_a_missing_log_is_damage_and_the_snapshot_can_still_be_recovered():
     disk = Disk()
     meta = SnapshotMeta(5, 3, wrap(Configuration.decode(THREE.encode(), 2), regular(5)))
     build(disk, entries=member_entries(), snapshot=meta)
@@ -229,8 +229,8 @@ def test_a_log_that_is_gone_is_damage_and_the_snapshot_can_be_gone_on_with():
     assert applied_by_a_start(disk, NEW) == ("state up to 5", [])
 
 
-def test_a_lost_log_is_still_missed_when_the_recovery_is_interrupted():
-    """It makes a log for the new cluster, which must not pass for the lost one in the old cluster."""
+def test_a_lost_log_is_still_detected_after_an_interrupted_recovery():
+    """The recovery creates a log for the new cluster, which must not pass for the old cluster's lost log."""
     meta = SnapshotMeta(5, 3, wrap(Configuration.decode(THREE.encode(), 2), regular(5)))
     outcomes = set()
     for step in range(1, 60):
@@ -249,7 +249,7 @@ def test_a_lost_log_is_still_missed_when_the_recovery_is_interrupted():
     assert outcomes == {(OLD, False), (OLD, True), (NEW, False)}
 
 
-def test_a_log_that_begins_behind_its_snapshot_is_refused():
+def test_a_log_that_begins_after_its_snapshot_is_refused():
     disk = Disk()
     meta = SnapshotMeta(20, 3, wrap(THREE, regular(20)))
     build(disk, entries=member_entries(19, 30), snapshot=meta)
@@ -270,12 +270,12 @@ def test_a_log_that_begins_behind_its_snapshot_is_refused():
         Configuration.of([Member("n1", "h9:1", "another"), Member("n2", "h2:1", "disk2")]),
     ],
 )
-def test_one_that_is_no_member_is_refused_unless_nobody_else_is_left(configuration):
+def test_a_non_member_is_refused_unless_forced(configuration):
     disk = Disk()
     build(disk, entries=member_entries(configuration=configuration, at=6))
     assert not look(disk).is_member
     before = image(disk)
-    with pytest.raises(RaftKVError, match=r"n1 .disk disk1. is no member by the newest configuration.*entry 6"):
+    with pytest.raises(RaftKVError, match=r"n1 .disk disk1. is not a member of the newest configuration.*entry 6"):
         force(disk)
     assert image(disk) == before
     force(disk, cluster=NEW, outsider=True)
@@ -300,7 +300,7 @@ def test_the_new_cluster_needs_an_id_of_its_own():
 
 # ----------------------------------------------------------------- recovering
 class Applied:
-    """A state machine that notes what it is given."""
+    """A state machine that records what it loads and applies."""
 
     def __init__(self):
         self.loaded, self.entries = "", []
@@ -328,7 +328,7 @@ class NoWire:
 
 
 def applied_by_a_start(disk, cluster):
-    """(snapshot loaded, regular entries applied) when the node starts on it; it must lead, alone."""
+    """Start the node, check that it leads alone, and return (snapshot loaded, regular entries applied)."""
     with DataDirectory.open("/d", node_id="n1", cluster_id=cluster, files=disk) as directory:
         log = SyncedLog.open(directory.log_path, OPTIONS, disk)
         store = SnapshotStore(directory.snapshot_path, disk)
@@ -366,7 +366,7 @@ def test_the_only_member_elects_itself_and_applies_all_it_has():
     assert applied_by_a_start(disk, NEW) == ("", expected)
 
 
-def test_a_snapshot_and_the_log_behind_it_are_both_there():
+def test_a_snapshot_and_the_log_after_it_are_both_recovered():
     disk = Disk()
     meta = SnapshotMeta(20, 3, wrap(THREE, regular(20)))
     build(disk, entries=member_entries(15, 30), snapshot=meta)
@@ -379,8 +379,8 @@ def test_a_snapshot_and_the_log_behind_it_are_both_there():
     [[], member_entries(1, 8), [(index, 2, regular(index)) for index in range(1, 31)]],
     ids=["no log", "behind", "of another leader"],
 )
-def test_a_log_that_does_not_lead_up_to_the_snapshot_gives_way_to_it(entries):
-    """As a start would do: a snapshot was received, and the power went before the log was replaced."""
+def test_a_log_that_does_not_reach_the_snapshot_is_replaced(entries):
+    """A snapshot was received, and the power failed before the log was replaced. A normal start does the same."""
     disk = Disk()
     build(disk, entries=entries, snapshot=SnapshotMeta(20, 3, wrap(THREE, regular(20))))
     assert (look(disk).last_term, look(disk).last_index) == (3, 20)
@@ -388,7 +388,7 @@ def test_a_log_that_does_not_lead_up_to_the_snapshot_gives_way_to_it(entries):
     assert applied_by_a_start(disk, NEW) == ("state up to 20", [])
 
 
-def test_a_log_of_before_there_were_configurations():
+def test_a_log_that_predates_configuration_entries():
     disk = Disk()
     build(disk, entries=[(index, 1, regular(index)) for index in range(1, 6)])
     assert look(disk).members == ()
@@ -413,7 +413,7 @@ def test_a_recovered_node_can_be_recovered_again():
     assert len(applied_by_a_start(disk, "c-third")[1]) == 6
 
 
-def test_a_recovery_that_is_done_is_not_begun_again_into_the_same_cluster():
+def test_a_completed_recovery_is_not_repeated_into_the_same_cluster():
     disk = Disk()
     build(disk, entries=member_entries())
     force(disk, cluster=NEW)
@@ -450,7 +450,7 @@ def steps_of(shape) -> list[str]:
 
 
 def judge_interrupted(disk, expected):
-    """The old cluster's, untouched; or nobody's, and the command finishes it; or the new one's."""
+    """Check that the directory is untouched, mid-move (and a rerun completes it), or fully in the new cluster."""
     state = identity_of(disk)
     if "next_cluster_id" in state:
         assert state["next_cluster_id"] == NEW
@@ -465,7 +465,7 @@ def judge_interrupted(disk, expected):
     else:
         assert applied_by_a_start(disk, NEW) == expected
         return
-    force(disk)  # without an id: an interrupted one goes on with what it began with
+    force(disk)  # without an id, an interrupted recovery keeps its original one
     cluster = identity_of(disk)["cluster_id"]
     assert cluster in {NEW, "c-random"}
     assert applied_by_a_start(disk, cluster) == expected
@@ -532,7 +532,7 @@ def data(tmp_path):
     return str(tmp_path / "d")
 
 
-def test_looking_shows_first_what_survivors_are_compared_by(data):
+def test_the_report_starts_with_the_last_term_and_index(data):
     done = raftkv("--data", data)
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines()[0] == "last term 3, last index 8"
@@ -565,7 +565,7 @@ def test_on_a_terminal_the_old_cluster_id_is_typed(data, typed, code):
     assert json.loads(raftkv("--data", data, "--json").stdout)["last_index"] == (9 if code == 0 else 8)
 
 
-def test_the_closing_text_names_what_to_set_and_whom_never_to_start(data):
+def test_the_closing_text_names_the_new_settings_and_the_nodes_never_to_start(data):
     done = raftkv("--data", data, "--force-new-cluster", "--cluster-id", NEW, "--yes-i-accept-data-loss")
     assert done.returncode == 0, done.stderr
     for part in (
@@ -589,7 +589,7 @@ def test_the_closing_text_names_what_to_set_and_whom_never_to_start(data):
         (["--data", ".", "--cluster-id", "x"], "belong to --force-new-cluster"),
     ],
 )
-def test_what_cannot_be_done_is_said_in_a_line(words, told):
+def test_errors_are_reported_in_one_line(words, told):
     done = raftkv(*words)
     assert done.returncode == 2
     assert told in done.stderr

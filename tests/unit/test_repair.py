@@ -1,4 +1,4 @@
-"""What a directory has lost is found and told, and set aside only where others can give it back."""
+"""Damage to a data directory is found and reported, and data is moved aside only if peers can restore it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ OPTIONS = LogOptions(segment_bytes=64 << 10, preallocate=False, salt=1)
 
 
 def build(path: Path, *, snapshots=(), first=1, last=20, configuration=THREE) -> Path:
-    """The directory of n1: entry 2 is the configuration; snapshots end at the given entries."""
+    """Create the directory of n1, with the configuration in entry 2 and snapshots at the given indexes."""
     with DataDirectory.open(str(path), node_id="n1", cluster_id="c", new_disk_id="disk1") as directory:
         for index in snapshots:
             file = SnapshotStore(directory.snapshot_path).begin(SnapshotMeta(index, 1, wrap(configuration, NO_OP)))
@@ -44,7 +44,7 @@ def build(path: Path, *, snapshots=(), first=1, last=20, configuration=THREE) ->
 
 
 def damage_entry(path: Path, index: int) -> tuple[str, int]:
-    """The file, and where the record of that entry begins."""
+    """Corrupt entry ``index``, and return its file and the offset of its record."""
     segment = min(path.glob("log/*.wal"))
     content = bytearray(segment.read_bytes())
     records = list(walk(memoryview(bytes(content)), marker_of(segment_number(segment.name), 1)))
@@ -72,7 +72,7 @@ def test_a_sound_directory_is_left_alone(tmp_path):
     assert (finding.entries, finding.first_index, finding.last_index, finding.snapshot_index) == (20, 1, 20, 4)
 
 
-def test_every_damaged_place_is_told_and_the_members_are_read(tmp_path):
+def test_every_damaged_location_is_reported_and_the_members_are_read(tmp_path):
     path = build(tmp_path / "d")
     second, first = damage_entry(path, 12), damage_entry(path, 7)
     finding = found(path)
@@ -84,7 +84,7 @@ def test_every_damaged_place_is_told_and_the_members_are_read(tmp_path):
     refuse_alone(finding, {})
 
 
-def test_members_are_read_behind_the_damage_and_out_of_snapshots(tmp_path):
+def test_members_are_read_from_after_the_damage_and_from_snapshots(tmp_path):
     path = build(tmp_path / "d")
     damage_entry(path, 1)
     assert found(path).helpers == ("n2", "n3")
@@ -104,7 +104,7 @@ def test_the_only_voter_is_not_set_aside(tmp_path):
     alone = Configuration((Member("n1", "h1:1", "disk1"), Member("n2", "h2:1", "disk2", voter=False)))
     path = build(tmp_path / "d", configuration=alone)
     damage_entry(path, 7)
-    with pytest.raises(RaftKVError, match="n1 is the only voter by all that can be read"):
+    with pytest.raises(RaftKVError, match="n1 is the only voter according to the readable part"):
         refuse_alone(found(path), {"n1": "", "n2": "", "n3": ""})
 
 
@@ -126,8 +126,10 @@ def test_a_damaged_snapshot_matters_when_nothing_else_has_what_it_held(tmp_path,
     assert str(path / "snapshots" / snapshot_name(damaged, 1)) in [one.file for one in finding.damage]
 
 
-def test_a_log_that_is_gone_beside_a_snapshot_is_damage_at_every_start(tmp_path):
-    """Its file system is not mounted, say. What was promised behind the snapshot, and whom it voted for, is not known."""
+def test_a_missing_log_next_to_a_snapshot_is_damage_at_every_start(tmp_path):
+    """For example, the log's file system is not mounted. The node's vote and its entries after the snapshot are
+    unknown.
+    """
     path = build(tmp_path / "d", snapshots=(10,))
     rmtree(path / "log")
     finding = found(path)
@@ -160,7 +162,7 @@ def test_a_log_that_is_gone_is_damage_without_a_snapshot_too(tmp_path):
         node.set_aside("new")
         assert node.aside == f"{path}/damaged-1"
     assert (path / "damaged-1" / "identity").read_bytes() == before
-    assert not found(path).unsound  # begun anew, as another disk
+    assert not found(path).unsound  # restarted empty under a new disk id
 
 
 def test_a_link_to_a_log_that_is_not_mounted_is_damage(tmp_path):
@@ -173,7 +175,7 @@ def test_a_link_to_a_log_that_is_not_mounted_is_damage(tmp_path):
     assert not found(path).unsound
     mounted.rename(tmp_path / "elsewhere")
     assert "this node has had a log, and there is none" in found(path).unsound
-    with pytest.raises(RaftKVError, match=f"{path}/log is a link to what is not there; mount that, or mend the link"):
+    with pytest.raises(RaftKVError, match=f"{path}/log is a dangling link; mount its target, or fix the link"):
         Survivor(str(path), 0.0)
     with StoppedNode(str(path)) as node:
         node.set_aside("new")
@@ -181,7 +183,7 @@ def test_a_link_to_a_log_that_is_not_mounted_is_damage(tmp_path):
     assert not found(path).unsound
 
 
-def test_a_log_that_is_a_mount_point_is_not_begun_to_be_set_aside(tmp_path, monkeypatch):
+def test_a_log_that_is_a_mount_point_is_refused_before_anything_is_moved(tmp_path, monkeypatch):
     path = build(tmp_path / "d")
     damage_entry(path, 7)
     before = {one: one.read_bytes() for one in path.rglob("*") if one.is_file() and one.name != "lock"}
@@ -194,7 +196,7 @@ def test_a_log_that_is_a_mount_point_is_not_begun_to_be_set_aside(tmp_path, monk
     assert {one: one.read_bytes() for one in path.rglob("*") if one.is_file() and one.name != "lock"} == before
 
 
-def test_another_programs_files_are_no_damage(tmp_path):
+def test_an_unknown_format_version_is_not_damage(tmp_path):
     path = build(tmp_path / "d", snapshots=(10,), first=9)
     file = path / "snapshots" / snapshot_name(10, 1)
     content = bytearray(file.read_bytes())
@@ -216,7 +218,7 @@ def test_another_programs_files_are_no_damage(tmp_path):
     assert not list(tmp_path.glob("*/damaged-*"))
 
 
-def test_it_is_set_aside_and_the_newest_are_kept(tmp_path):
+def test_only_the_newest_damaged_directories_are_kept(tmp_path):
     path = build(tmp_path / "d")
     damage_entry(path, 7)
     for number in range(KEPT + 2):
@@ -226,7 +228,7 @@ def test_it_is_set_aside_and_the_newest_are_kept(tmp_path):
     assert sorted(one.name for one in path.glob("damaged-*")) == ["damaged-3", "damaged-4"]
 
 
-def test_the_next_start_knows_where_the_others_were(tmp_path):
+def test_the_next_start_knows_the_peer_addresses(tmp_path):
     path = build(tmp_path / "d")
     damage_entry(path, 7)
     with StoppedNode(str(path)) as node:
@@ -238,7 +240,7 @@ def test_the_next_start_knows_where_the_others_were(tmp_path):
         for text in ("", "[]", '{"addresses": 1}', '{"addresses": {"n2": "nonsense"}}', "\xff"):
             (aside / "report.json").write_text(text)
             assert known_members(directory) == {}
-    with Survivor(str(aside), 0.0) as survivor:  # `raftkv recover` looks into it like into any other
+    with Survivor(str(aside), 0.0) as survivor:  # `raftkv recover` can inspect it like any other directory
         assert survivor.report.disk_id == "disk1"
         assert "is damaged at offset" in survivor.report.unusable
 
@@ -251,7 +253,7 @@ def repair(path: Path, *words: str, stdin: str | None = None) -> subprocess.Comp
     )  # fmt: skip
 
 
-def test_the_command_tells_and_does_as_it_is_told(tmp_path):
+def test_the_command_reports_damage_and_repairs_only_with_confirmation(tmp_path):
     path = build(tmp_path / "d")
     before = {one: one.read_bytes() for one in path.rglob("*") if one.is_file() and one.name != "lock"}
     sound = repair(path, "--yes")
@@ -273,7 +275,7 @@ def test_the_command_tells_and_does_as_it_is_told(tmp_path):
     assert not (path / "log").exists()
 
 
-def test_the_command_refuses_what_is_in_use_or_no_nodes_data(tmp_path):
+def test_the_command_refuses_a_directory_that_is_in_use_or_not_a_data_directory(tmp_path):
     path = build(tmp_path / "d")
     with DataDirectory.open_stopped(str(path)):
         used = repair(path, "--yes")

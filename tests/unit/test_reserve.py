@@ -1,4 +1,4 @@
-"""Space set aside: claimed for real, given to the log that meets a full disk, and made again."""
+"""The space reserve holds real blocks, is released when the log hits a full disk, and is allocated again."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def new_disk(capacity):
 
 
 def fill(log, count, size=KIB):
-    """Append and sync entries one by one until the log fails; how many became durable."""
+    """Append and sync entries one by one until the log fails, and return how many became durable."""
     for done in range(count):
         try:
             log.append(log.last_index + 1, 1, bytes([done % 251]) * size)
@@ -37,14 +37,14 @@ def fill(log, count, size=KIB):
 
 
 def reopened(disk):
-    """The log as a later process finds it, on a disk with room."""
+    """Reopen the log as a new process would, on a disk with free space."""
     disk.kill()
     disk.capacity_bytes = None
     return Log.open("data/log", OPTIONS, disk)
 
 
 # ------------------------------------------------------------ the file
-def test_it_is_made_once_and_given_once():
+def test_the_reserve_is_allocated_once_and_released_once():
     disk = new_disk(100 * KIB)
     reserve = Reserve("data", 40 * KIB, disk)
     assert (reserve.held, reserve.spent) == (False, False)
@@ -58,8 +58,8 @@ def test_it_is_made_once_and_given_once():
     assert (reserve.held, reserve.spent, reserve.shortage) == (True, False, "")
 
 
-def test_after_a_shortage_as_much_again_must_be_there():
-    """The free space of a file system says nothing of what a quota leaves."""
+def test_after_a_shortage_allocation_needs_twice_the_space():
+    """A file system's free space does not show how much of a quota is left."""
     disk = new_disk(70 * KIB)
     reserve = Reserve("data", 40 * KIB, disk)
     assert reserve.make()
@@ -73,7 +73,7 @@ def test_after_a_shortage_as_much_again_must_be_there():
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS, errno.EACCES])
-def test_it_helps_with_nothing_but_a_full_disk(number):
+def test_the_reserve_is_released_only_for_a_full_disk(number):
     reserve = Reserve("data", 40 * KIB, new_disk(100 * KIB))
     reserve.make()
     assert not reserve.helps(OSError(number, "x"), "a write")
@@ -88,7 +88,7 @@ def test_without_room_nothing_is_left_behind():
     assert reserve.shortage == "the reserve file: No space left on device"
 
 
-def test_another_life_finds_it_and_another_size_changes_it():
+def test_a_new_process_finds_the_reserve_and_resizes_it():
     disk = new_disk(100 * KIB)
     Reserve("data", 40 * KIB, disk).make()
     for size in (60 * KIB, 20 * KIB, 0):
@@ -106,7 +106,7 @@ def test_the_blocks_are_there(tmp_path):
 
 
 # ------------------------------------------------------------ the log
-def test_a_log_that_meets_a_full_disk_goes_on_in_the_reserve():
+def test_a_log_on_a_full_disk_continues_in_the_reserved_space():
     disk = new_disk(60 * KIB)
     reserve = Reserve("data", 30 * KIB, disk)
     reserve.make()
@@ -132,7 +132,7 @@ def test_a_new_segment_takes_the_reserve():
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS])
-def test_a_disk_that_fails_gets_no_second_chance(number):
+def test_other_disk_errors_are_not_retried(number):
     disk = new_disk(1 << 20)
     reserve = Reserve("data", 30 * KIB, disk)
     reserve.make()
@@ -142,8 +142,8 @@ def test_a_disk_that_fails_gets_no_second_chance(number):
     assert reserve.held
 
 
-def test_a_sync_that_found_no_space_covers_what_is_written_again():
-    """What a failed sync covered is not on the disk, whatever a second sync says, unless it is written a second time."""
+def test_a_sync_that_found_no_space_is_retried_with_the_data_rewritten():
+    """Data covered by a failed sync is not durable until it is rewritten, even if a second sync succeeds."""
     disk = new_disk(1 << 20)
     reserve = Reserve("data", 30 * KIB, disk)
     reserve.make()
@@ -208,8 +208,10 @@ def test_what_a_killed_writer_left_is_deleted():
 @pytest.mark.parametrize(
     "missing", [OSError(errno.EOPNOTSUPP, "Operation not supported"), AttributeError("posix_fallocate")]
 )
-def test_space_is_claimed_where_it_can_only_be_written(tmp_path, monkeypatch, missing):
-    """musl leaves it to its caller, and macOS has no such call: the alarm of a full disk never ended there."""
+def test_space_is_allocated_by_writing_when_fallocate_is_unavailable(tmp_path, monkeypatch, missing):
+    """musl does not emulate posix_fallocate and macOS lacks it. Without the fallback, a NOSPACE alarm would never
+    clear.
+    """
 
     def posix_fallocate(*_):
         raise missing

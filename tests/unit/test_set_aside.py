@@ -1,4 +1,4 @@
-"""What was damaged goes aside, and never is there an empty log under the disk id that remembers more."""
+"""Damaged data is moved aside, and an empty log never appears under the old disk id."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def open_it(disk, disk_id="d1"):
 
 
 def filled() -> Disk:
-    """A node's directory with ten entries and a snapshot, all durable."""
+    """Return a disk with a node's directory that holds ten entries and a snapshot, all durable."""
     disk = Disk()
     with open_it(disk) as directory:
         log = Log.open(directory.log_path, OPTIONS, disk)
@@ -42,7 +42,7 @@ def filled() -> Disk:
 
 
 def held(disk, path):
-    """Last entry of the log there, newest snapshot there; 0 where there is none."""
+    """Return the last log index and the newest snapshot index under ``path``, each 0 if there is none."""
     newest = SnapshotStore(f"{path}/snapshots", disk).newest() if disk.exists(f"{path}/snapshots") else None
     with Log.open(f"{path}/log", OPTIONS, disk) as log:
         return log.last_index, newest.index if newest else 0
@@ -73,7 +73,7 @@ def steps_of_set_aside() -> int:
 
 
 @pytest.mark.parametrize("survival", SURVIVALS)
-def test_a_crash_at_any_operation_leaves_the_old_disk_whole_or_another_one(survival):
+def test_a_crash_at_any_operation_leaves_the_old_disk_intact_or_a_new_one(survival):
     steps = steps_of_set_aside()
     assert steps > 10
     outcomes = set()
@@ -96,7 +96,7 @@ def test_a_crash_at_any_operation_leaves_the_old_disk_whole_or_another_one(survi
                 assert again.notes() == b"why"
             outcomes.add(again.disk_id)
             again.close()
-            with open_it(disk) as later:  # whatever was left there is no obstacle for the next time
+            with open_it(disk) as later:  # leftovers do not block a later repair
                 name = later.set_aside("d3", b"again")
                 assert later.disk_id == "d3"
                 assert later.notes() == b"again"
@@ -104,7 +104,7 @@ def test_a_crash_at_any_operation_leaves_the_old_disk_whole_or_another_one(survi
     assert outcomes == {"d1", "d2"}
 
 
-def test_a_crash_while_it_is_finished_is_finished_later():
+def test_a_crash_while_finishing_the_move_is_recovered_later():
     for step in range(1, 20):
         disk = filled()
         directory = open_it(disk)
@@ -125,7 +125,7 @@ def test_a_crash_while_it_is_finished_is_finished_later():
 
 
 @pytest.mark.parametrize("step", range(1, 24))
-def test_a_disk_that_refuses_leaves_what_can_be_opened(step):
+def test_a_disk_error_leaves_a_directory_that_can_be_opened(step):
     disk = filled()
     with open_it(disk) as directory:
         disk.arm(step, errno.EIO)
@@ -138,8 +138,8 @@ def test_a_disk_that_refuses_leaves_what_can_be_opened(step):
         assert held(disk, "data") == ((10, 5) if again.disk_id == "d1" else (0, 0))
 
 
-def test_a_recovery_waits_until_it_is_finished():
-    """The next start would move away what was recovered."""
+def test_a_recovery_is_refused_until_the_move_aside_is_finished():
+    """Otherwise the next start would move the recovered data aside."""
     disk = filled()
     directory = open_it(disk)
     disk.arm(1, Killed, lambda call: call.operation == "rename" and call.path == "data/log")
@@ -167,7 +167,7 @@ def test_former_disks_are_remembered_and_bounded():
         assert directory.set_aside("d40", b"") == "data/damaged-2"
 
 
-def test_a_recovery_comes_first():
+def test_an_unfinished_recovery_blocks_moving_data_aside():
     disk = filled()
     with open_it(disk) as directory:
         directory.begin_move("c2", "d2")
@@ -180,7 +180,7 @@ def test_a_recovery_comes_first():
         assert directory.identity == Identity("n1", "c3", "d4")  # a new cluster knows no former disk
 
 
-def test_a_program_of_before_does_not_open_it():
+def test_a_repaired_identity_has_a_format_that_older_releases_reject():
     disk = filled()
     assert json.loads(bytes(disk.names["data/identity"].content))["format"] == 1
     with open_it(disk) as directory:
@@ -191,7 +191,7 @@ def test_a_program_of_before_does_not_open_it():
     assert directory.repairs == ("d1",)
 
 
-def test_another_programs_format_is_no_damage():
+def test_an_unknown_format_version_is_not_damage():
     block = encode_segment_header(SegmentHeader(1, 1, 0, 0, 0, 0, Log.open("log", OPTIONS, Disk()).hard_state))
     with pytest.raises(UnknownVersionError, match="format version 77 is unknown"):
         decode_segment_header(of_version(block, 77), "file", 1)

@@ -1,4 +1,4 @@
-"""Snapshots: complete and verified, or not there; and what was there stays until something better is."""
+"""A snapshot is either complete and verified or absent, and old snapshots stay until a newer one is durable."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_what_goes_in_comes_out(tmp_path, level, pieces):
 
 
 class Loaded:
-    """Takes effect when the content has ended, as load_newest() asks."""
+    """A load callback that takes effect only when the content ends, as load_newest() requires."""
 
     def __init__(self):
         self.content = None
@@ -110,7 +110,7 @@ def test_the_newest_is_loaded_with_each_byte_read_once(tmp_path):
     assert {total for _, total in told} == {info.size_bytes}
 
 
-def test_a_damaged_one_is_not_loaded_but_the_one_before_it(tmp_path):
+def test_loading_falls_back_from_a_damaged_snapshot_to_the_previous_one(tmp_path):
     store = SnapshotStore(str(tmp_path / "s"))
     save(store, 1, b"older")
     save(store, 2, noise(1 << 20))
@@ -131,7 +131,7 @@ def test_a_load_that_stops_early_does_not_hide_damage(tmp_path):
     assert list(again.damaged) == [snapshot_name(2, 1)]
 
 
-def test_one_under_another_name_is_not_loaded(tmp_path):
+def test_a_snapshot_under_the_wrong_name_is_not_loaded(tmp_path):
     save(SnapshotStore(str(tmp_path / "s")), 2)
     (tmp_path / "s" / snapshot_name(2, 1)).rename(tmp_path / "s" / snapshot_name(3, 1))
     loaded = Loaded()
@@ -139,7 +139,7 @@ def test_one_under_another_name_is_not_loaded(tmp_path):
     assert not loaded.begun
 
 
-def test_what_the_load_or_the_progress_raises_leaves(tmp_path):
+def test_exceptions_from_the_load_and_progress_callbacks_propagate(tmp_path):
     store = SnapshotStore(str(tmp_path / "s"))
     save(store, 2, noise(1 << 20))
 
@@ -161,7 +161,7 @@ def test_the_newest_are_kept(tmp_path):
     assert store.newest().index == 100
 
 
-def test_what_a_crash_right_after_the_rename_left_goes_when_a_newer_one_was_loaded():
+def test_a_snapshot_left_unpruned_by_a_crash_is_deleted_at_the_next_load():
     disk = Disk()
     store = SnapshotStore(DIRECTORY, disk, keep=2)
     for index in (1, 2):
@@ -220,7 +220,7 @@ def test_a_forked_child_writes_and_the_parent_sees_it(tmp_path):
     assert save(again, 2, b"the same index, written anew elsewhere") == store.newest()
 
 
-def test_a_damaged_one_is_skipped_with_its_reason_and_survives_no_prune(tmp_path):
+def test_a_damaged_snapshot_is_skipped_with_its_reason_and_later_pruned(tmp_path):
     store = SnapshotStore(str(tmp_path / "s"), keep=2)
     save(store, 1)
     save(store, 2, noise(10_000))
@@ -248,7 +248,7 @@ def send(source, info, target, piece=70_000):
     return incoming
 
 
-def test_it_travels_to_a_follower(tmp_path):
+def test_a_snapshot_is_transferred_to_a_follower(tmp_path):
     source, target = SnapshotStore(str(tmp_path / "a")), SnapshotStore(str(tmp_path / "b"))
     info = save(source, 10, noise(500_000))
     assert send(source, info, target).finish() == info
@@ -280,7 +280,7 @@ def test_a_broken_transfer_leaves_the_old_one(tmp_path):
     assert names_in(tmp_path / "b") == [old.name]
 
 
-def test_one_sent_under_another_name_is_refused(tmp_path):
+def test_a_snapshot_sent_under_the_wrong_name_is_refused(tmp_path):
     source, target = SnapshotStore(str(tmp_path / "a")), SnapshotStore(str(tmp_path / "b"))
     info = save(source, 10)
     incoming = target.receive(snapshot_name(11, 1), info.size_bytes, info.seal)
@@ -295,7 +295,7 @@ def test_a_name_from_the_network_cannot_leave_the_directory(tmp_path, name):
         SnapshotStore(str(tmp_path / "s")).receive(name, 10, bytes(20))
 
 
-def test_sending_one_that_was_replaced_is_an_error_of_its_own(tmp_path):
+def test_sending_a_deleted_snapshot_raises_snapshot_error(tmp_path):
     store = SnapshotStore(str(tmp_path / "s"), keep=1)
     info = save(store, 1)
     save(store, 2)
@@ -395,7 +395,7 @@ def test_any_flipped_bit_is_found(offset):
 
 @FUZZ
 @given(cut=st.integers(0, len(FILE) - 1), junk=st.binary(max_size=64))
-def test_any_other_end_is_found(cut, junk):
+def test_any_truncation_or_appended_junk_is_detected(cut, junk):
     content = FILE[:cut] + junk
     store = opened_with(content)
     if content != FILE:
@@ -404,7 +404,7 @@ def test_any_other_end_is_found(cut, junk):
             content_of(store, INFO)
 
 
-def test_files_of_the_system_keep_what_was_committed(tmp_path):
+def test_the_store_works_on_the_real_file_system(tmp_path):
     store = SnapshotStore(str(tmp_path / "s"), OsFiles(), keep=1)
     assert content_of(store, save(store, 1, b"a" * 10)) == b"a" * 10
     with pytest.raises(ValueError, match="keep"):

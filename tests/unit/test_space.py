@@ -1,4 +1,4 @@
-"""What a node does about the space of its disk: when it raises its alarm, when it clears it, when it makes its reserve."""
+"""Tests when a node raises and clears its NOSPACE alarm, and when it allocates its space reserve."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LOW, HIGH = 10 * MIB, 20 * MIB
 
 
 class Member:
-    """n1, whose orders are carried out at once unless ``leaderless``."""
+    """A stub of node n1, whose alarm proposals are applied at once unless ``leaderless`` is set."""
 
     def __init__(self):
         self.disk = Disk(Random(1))
@@ -46,7 +46,7 @@ class Member:
         return self.alarms.of("n1") is not None
 
 
-def test_an_alarm_stands_from_the_low_mark_to_the_high_one():
+def test_an_alarm_is_raised_below_the_low_mark_and_cleared_above_the_high_mark():
     member = Member()
     assert [member.look(free) for free in (HIGH, LOW, LOW - 1, LOW + 1, HIGH, HIGH + 1, LOW, LOW - 1)] == [
         False, False, True, True, True, False, False, True,
@@ -57,7 +57,7 @@ def test_an_alarm_stands_from_the_low_mark_to_the_high_one():
     ]
 
 
-def test_a_snapshot_that_finds_no_room_is_a_reason_and_stays_one_until_it_does():
+def test_a_snapshot_that_does_not_fit_keeps_the_alarm_raised():
     member = Member()
     member.shortage = "a snapshot of 9 bytes from the leader: Disk quota exceeded"
     assert member.look(2 * HIGH)
@@ -69,7 +69,7 @@ def test_a_snapshot_that_finds_no_room_is_a_reason_and_stays_one_until_it_does()
 
 @settings(deadline=None)
 @given(st.lists(st.integers(0, 2 * HIGH)))
-def test_it_changes_only_beyond_a_mark(looks):
+def test_the_alarm_changes_only_when_a_mark_is_crossed(looks):
     member = Member()
     stood = False
     for free in looks:
@@ -78,7 +78,7 @@ def test_it_changes_only_beyond_a_mark(looks):
         stood = stands
 
 
-def test_an_order_that_nobody_took_is_repeated_now_and_then():
+def test_a_lost_proposal_is_retried_periodically():
     member = Member()
     member.leaderless = True
     for _ in range(10):
@@ -86,7 +86,7 @@ def test_an_order_that_nobody_took_is_repeated_now_and_then():
     assert len(member.orders) == 3
 
 
-def test_what_met_a_full_disk_is_reason_enough_whatever_is_said_to_be_free():
+def test_a_disk_full_error_raises_the_alarm_regardless_of_reported_free_space():
     member = Member()
     member.reserve.note(OSError(errno.EDQUOT, "x"), "preparing a segment of the log")
     assert member.look(10 * HIGH)
@@ -103,7 +103,7 @@ def test_an_alarm_that_an_operator_cleared_comes_back_while_there_is_no_room():
     assert member.look(0)
 
 
-def test_others_alarms_are_theirs_unless_they_are_no_members():
+def test_alarms_of_other_nodes_are_cleared_only_after_their_removal():
     member = Member()
     member.alarms.raise_("n2", NOSPACE, "x", 1)
     assert not member.look(10 * HIGH)
@@ -113,7 +113,7 @@ def test_others_alarms_are_theirs_unless_they_are_no_members():
     assert member.orders == [clearing("n2", NOSPACE)]
 
 
-# ------------------------------------------------------------ the look
+# ------------------------------------------------------------ polling
 def watch(member, report=lambda _: None):
     return SpaceWatch("data", member.reserve, member.disk, lambda: LOW, report)
 
@@ -130,8 +130,8 @@ def test_the_reserve_is_made_when_it_leaves_more_than_the_low_mark():
 
 
 @pytest.mark.parametrize("found", [0, MIB // 4, 2 * MIB])
-def test_a_reserve_of_another_size_is_made_right(found):
-    """A process that was killed while it claimed the space left a part; or the setting was another one."""
+def test_a_reserve_of_the_wrong_size_is_resized(found):
+    """A process killed during allocation left a partial file, or the setting has changed."""
     member = Member()
     Reserve("data", found or MIB, member.disk).make()
     if not found:
@@ -144,10 +144,10 @@ def test_a_reserve_of_another_size_is_made_right(found):
     member.disk.capacity_bytes = 2 * MIB
     member.reserve = Reserve("data", MIB, member.disk)
     watch(member).look()
-    assert member.reserve.held_bytes == MIB, "what is whole takes no space"
+    assert member.reserve.held_bytes == MIB, "a complete reserve needs no more space"
 
 
-def test_a_reserve_that_was_given_back_is_made_again():
+def test_a_released_reserve_is_allocated_again():
     member = Member()
     watch(member).look()
     member.reserve.helps(OSError(errno.ENOSPC, "x"), "a write")
@@ -157,7 +157,7 @@ def test_a_reserve_that_was_given_back_is_made_again():
 
 
 @pytest.mark.parametrize("failure", [errno.EIO, errno.ESTALE])
-def test_a_disk_that_cannot_be_asked_ends_nothing(tmp_path, failure):
+def test_a_polling_error_does_not_stop_the_thread(tmp_path, failure):
     looks, looked = [], threading.Event()
 
     class Failing(OsFiles):
@@ -176,7 +176,7 @@ def test_a_disk_that_cannot_be_asked_ends_nothing(tmp_path, failure):
 
 
 # ------------------------------------------------------------ slow syncs
-def test_slow_syncs_are_told_of_together():
+def test_slow_syncs_are_reported_in_batches():
     syncs = SlowSyncs(0.1)
     for seconds in (0.05, 0.3, 0.1, 0.2):
         syncs.observe(seconds)

@@ -1,4 +1,4 @@
-"""The log on a real file system, its threads, and damage to what it wrote."""
+"""Tests the write-ahead log on a real file system, including its committer thread and failures."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Committed:
 
 
 def test_entries_are_bounded_in_bytes_wherever_they_are(tmp_path):
-    """The one that goes over is the last; two come at least; from disk, from memory and across."""
+    """The entry that exceeds the limit is the last, and at least two are returned, from disk, the cache, or both."""
     for cache_bytes in (0, 3_000, 1 << 20):
         options = LogOptions(16 << 10, cache_bytes=cache_bytes, compress_bytes_min=100)
         with Log.open(str(tmp_path / f"log{cache_bytes}"), options) as log:
@@ -61,7 +61,7 @@ def test_entries_are_bounded_in_bytes_wherever_they_are(tmp_path):
 
 
 @pytest.mark.parametrize("bytes_max", [0, 299, 300])
-def test_two_entries_come_though_only_the_second_is_in_memory(tmp_path, bytes_max):
+def test_two_entries_are_returned_when_only_the_second_is_cached(tmp_path, bytes_max):
     with Log.open(str(tmp_path / "log"), LogOptions(16 << 10, cache_bytes=3_000)) as log:
         for index in range(1, 31):
             log.append(index, 1, b"%03d" % index * 100)
@@ -125,7 +125,7 @@ def test_a_hole_is_refused(tmp_path):
         assert log.entry_count == 1
 
 
-def test_durable_index_does_not_vouch_for_what_replaced_a_durable_entry(tmp_path):
+def test_durable_index_excludes_entries_that_replaced_durable_ones(tmp_path):
     with Log.open(str(tmp_path / "log"), SMALL) as log:
         fill(log, 5)
         log.sync()
@@ -229,7 +229,7 @@ def test_without_fsync_a_record_counts_when_it_is_written_but_a_vote_is_synced(f
 
 
 @pytest.mark.parametrize("fsync", ["always", "everysec", "no"])
-def test_a_sync_that_is_asked_for_is_one_whatever_the_setting(monkeypatch, fsync):
+def test_request_fsync_syncs_regardless_of_the_setting(monkeypatch, fsync):
     monkeypatch.setattr("persistence.committer.EVERYSEC_S", 3600.0)
     disk = Disk()
     committed = Committed()
@@ -252,8 +252,8 @@ def test_a_sync_that_is_asked_for_is_one_whatever_the_setting(monkeypatch, fsync
     assert Log.open("/log", options, disk).last_index >= 11
 
 
-def test_what_is_synced_is_not_claimed_of_entries_that_took_the_place_of_others():
-    """Two truncations between two syncs: the second one must not make the first one forgotten."""
+def test_synced_index_excludes_entries_that_replaced_synced_ones():
+    """With two truncations between syncs, the second must not hide the first."""
     disk = Disk()
     committed = Committed()
     log = Log.open("/log", LogOptions(64 << 10, fsync="no"), disk)
@@ -296,7 +296,7 @@ def test_everysec_syncs_without_being_asked(monkeypatch):
     log.close()
 
 
-def test_what_the_owner_writes_itself_is_synced_soon(monkeypatch):
+def test_a_direct_write_by_the_owner_is_synced_soon(monkeypatch):
     monkeypatch.setattr("persistence.committer.EVERYSEC_S", 0.05)
     disk = Disk()
     committed = Committed()
@@ -330,7 +330,7 @@ def test_an_owner_whose_writes_are_slow_leaves_them_to_the_committer(monkeypatch
     log.close()
 
 
-def test_a_failed_sync_is_reported_once_and_for_good():
+def test_a_failed_sync_is_reported_once_and_is_permanent():
     disk = Disk()
     committed = Committed()
     log = Log.open("/log", SMALL, disk)
@@ -350,7 +350,7 @@ def test_a_failed_sync_is_reported_once_and_for_good():
         log.append(3, 1, b"")
     with pytest.raises(LogFailedError):
         log.set_hard_state(1, None)
-    log.request_sync()  # harmless: the owner may not have heard yet
+    log.request_sync()  # harmless: the owner may not know of the failure yet
     log.close()
 
 
@@ -380,8 +380,8 @@ def test_impossible_options_are_refused(options):
     low=st.integers(0, 45),
     is_new=st.booleans(),
 )
-def test_entries_are_found_by_how_they_begin_wherever_they_are(payloads, cache_bytes, unsynced, low, is_new):
-    """On disk, as they are or compressed, over several segments, and in memory."""
+def test_entries_are_found_by_their_first_byte(payloads, cache_bytes, unsynced, low, is_new):
+    """Covers compressed and uncompressed entries, several segments, and the cache."""
     options = LogOptions(16 << 10, cache_bytes=cache_bytes, compress_bytes_min=200)
     disk = Disk()
     log = Log.open("/log", options, disk)
@@ -413,8 +413,8 @@ def test_os_files_write_more_buffers_than_one_call_takes(tmp_path):
 
 
 @pytest.mark.parametrize("payload_bytes", [20, 5_000, 50_000])
-def test_the_cache_of_an_opened_log_is_bounded_by_payloads_not_by_what_is_stored_of_them(tmp_path, payload_bytes):
-    """What compresses well would otherwise take many times the limit: 100 MiB of a node that had restarted."""
+def test_the_warmed_cache_is_bounded_by_uncompressed_size(tmp_path, payload_bytes):
+    """Otherwise compressible entries would exceed the limit many times over, by 100 MiB in one restarted node."""
     options = LogOptions(1 << 20, cache_bytes=200_000, compress_bytes_min=1_000)
     payloads = [b"%05d" % index + bytes(payload_bytes) for index in range(1, 1_001)]
     with Log.open(str(tmp_path / "log"), options) as log:

@@ -1,7 +1,7 @@
-"""Whatever is done to a log and wherever the power goes: what was acknowledged is there, in order, and nothing else.
+"""After any operations and any crash, the log holds all acknowledged records, in order, and nothing else.
 
-The property is exact. Every change of the log has a number; after a crash the log must be in the state that
-some number left it in, and that number is at least the highest that was acknowledged.
+Every change to the log has a sequence number. After a crash, the log must be exactly in the state after some change,
+and that change must be the last acknowledged one or a later one.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ OPTIONS = LogOptions(segment_bytes=8192, cache_bytes=3000, preallocate=True, com
 
 
 def payload_of(index: int, term: int, size: int) -> bytes:
-    """Different for every entry; compressible when it is large."""
+    """Return a payload that is unique to the entry, and compressible if ``size`` is odd."""
     return (
         (b"%d.%d." % (index, term)) * (size // 4 + 1)
         if size % 2
@@ -35,7 +35,7 @@ def payload_of(index: int, term: int, size: int) -> bytes:
 
 
 def state_of(log: Log):
-    """Everything an owner can see, read through every path that it can be read by."""
+    """Return the log's entries and hard state, checking that all read methods agree."""
     assert 0 <= log.durable_index <= log.last_index
     entries = log.entries(log.first_index, log.entry_count) if log.last_index else []
     assert len(entries) == log.entry_count
@@ -47,7 +47,7 @@ def state_of(log: Log):
 
 
 class LogMachine(RuleBasedStateMachine):
-    """The log beside a list of states, one for each change."""
+    """Checks the log against a model that records the state after each change."""
 
     @initialize(preallocate=st.booleans(), fsync=st.sampled_from(["always", "everysec", "no"]))
     def open_new(self, preallocate, fsync):
@@ -134,7 +134,7 @@ class LogMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.options.fsync != "always")
     @rule()
     def round_without_sync(self):
-        """What the committer does between two syncs: it counts as durable, but only a kill may not lose it."""
+        """Write without syncing, as the committer does between syncs. The data survives a kill but not a power cut."""
         self.log.run_round(sync=False)
         self.log.retire_segments()
         self.begun = False
@@ -142,7 +142,7 @@ class LogMachine(RuleBasedStateMachine):
 
     @rule()
     def write_now(self):
-        """What the owner does when it need not wait for a sync."""
+        """Write on the owner's thread, as happens when no sync is required."""
         if self.log.write_now():
             assert self.options.fsync != "always"
             assert not self.begun
@@ -159,7 +159,7 @@ class LogMachine(RuleBasedStateMachine):
 
     @rule()
     def kill(self):
-        """The process dies, the page cache lives."""
+        """Kill the process, which leaves the page cache intact."""
         self.reopen(self.states[self.log.durable_sequence :])
 
     @rule()
@@ -170,7 +170,9 @@ class LogMachine(RuleBasedStateMachine):
 
     @rule(at=st.integers(1, 12), seed=st.integers(0, 2**32), fault=st.sampled_from([errno.EIO, errno.ENOSPC]))
     def fail(self, at, seed, fault):
-        """A call of the next sync fails; the log stays failed; what was acknowledged before survives even a power cut."""
+        """Fail a call of the next sync. The log must stay failed, and earlier acknowledged data must survive a power
+        cut.
+        """
         durable = self.on_disk
         self.disk.arm(at, fault)
         with contextlib.suppress(LogFailedError):
@@ -223,7 +225,7 @@ def test_a_sync_covers_what_an_unfinished_round_wrote():
 
 
 def workload(log: Log, states: list) -> None:
-    """Rolls, compacts, recycles, truncates over a segment's border, clears, votes; syncs in between."""
+    """Roll over, compact, recycle, truncate across a segment boundary, clear and vote, with syncs in between."""
 
     def note():
         states.append(state_of(log))
@@ -270,7 +272,7 @@ STEPS = count_steps()
 
 
 def run_until_fault(disk, states):
-    """Returns (highest acknowledged number); ``states`` is filled."""
+    """Run the workload until the fault, filling ``states``. Return the highest acknowledged sequence number."""
     log = None
     try:
         log = Log.open(DIRECTORY, OPTIONS, disk)
@@ -282,7 +284,7 @@ def run_until_fault(disk, states):
 
 
 def go_on(disk, found) -> None:
-    """A recovered log can be used, and what it takes from now on is as safe as before."""
+    """Check that a recovered log accepts new writes and that they survive a power cut."""
     log = Log.open(DIRECTORY, OPTIONS, disk)
     assert state_of(log) == found
     for _ in range(8):

@@ -1,4 +1,4 @@
-"""Damage to a log: what is proven to have been durable and does not verify is refused, and nothing else is."""
+"""A log is rejected if and only if data that was provably durable fails to verify."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.unit.small_log import SMALL, contents, fill
 
 
 def written_log():
-    """A closed log of three segments on a disk in memory, and what it holds."""
+    """Return an in-memory disk with a closed log of three segments, and the log's contents."""
     disk = Disk()
     log = Log.open("/log", SMALL, disk)
     for index in range(1, 41):
@@ -51,8 +51,8 @@ def test_a_damaged_record_is_refused_with_file_and_offset():
 
 
 def torn_record(salt):
-    """A log whose last round, torn by a crash, held a value with a record in it: one of this segment, by a client who
-    knows how records look, but no salt.
+    """Build a log whose torn last round holds a value with a forged record, from a client that does not know
+    the salt.
     """
     disk = Disk()
     options = LogOptions(16 << 10, preallocate=False, compress_bytes_min=0, salt=salt)
@@ -80,14 +80,14 @@ def test_a_record_in_a_value_that_was_torn_proves_nothing():
         assert (log.last_index, log.torn_bytes > 0) == (3, True)
 
 
-def test_a_log_of_format_1_goes_on_in_segments_of_format_2(tmp_path):
+def test_a_format_1_log_continues_in_format_2_segments(tmp_path):
     path = str(tmp_path / "log")
     with Log.open(path, LogOptions(16 << 10)) as log:
         fill(log, 20)
         written = contents(log)
     for salt in (5, 6):
         with Log.open(path, LogOptions(16 << 10, cache_bytes=0, salt=salt)) as log:
-            assert log.salt == 5  # at once, and for good
+            assert log.salt == 5  # set at the first open, and never changed
             assert contents(log)[: len(written)] == written
             fill(log, 40)
             log.sync()
@@ -139,7 +139,7 @@ def test_a_segment_under_another_name_is_refused():
 
 
 def test_spares_of_a_log_that_was_deleted_are_not_reused():
-    """They may hold records under the very number that the new log begins with."""
+    """The spares may hold records with the same segment number as the new log's first segment."""
     disk, _ = written_log()
     log = Log.open("/log", SMALL, disk)
     log._spares.prepare()
@@ -152,8 +152,8 @@ def test_spares_of_a_log_that_was_deleted_are_not_reused():
         assert not any(name.endswith(".spare") for name in disk.names)
 
 
-def test_a_damaged_record_that_gave_segments_up_is_named_when_they_are_gone():
-    """It is in the last round, and no torn write: what it allowed was done."""
+def test_a_damaged_compaction_record_is_reported_when_its_segments_are_gone():
+    """The record is in the last round, but it cannot be a torn write because its segments were already deleted."""
     disk = Disk()
     log = Log.open("/log", SMALL, disk)
     fill(log, 20)
@@ -170,8 +170,8 @@ def test_a_damaged_record_that_gave_segments_up_is_named_when_they_are_gone():
     assert (caught.value.path, caught.value.offset) == (newest, end)
 
 
-def test_each_segment_that_is_needed_is_read_once_and_what_was_given_up_not_at_all(monkeypatch):
-    """Also when the newest takes entries back that lie in older ones."""
+def test_each_needed_segment_is_read_once_and_obsolete_ones_not_at_all(monkeypatch):
+    """This also holds when the newest segment truncates entries in older ones."""
     disk = Disk()
     log = Log.open("/log", SMALL, disk)
     fill(log, 60)

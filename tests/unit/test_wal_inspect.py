@@ -1,4 +1,6 @@
-"""Looking into a log: it finds what a start finds, says where and how much, and takes no moving log for a damaged one."""
+"""Log inspection agrees with recovery, locates damage, and never mistakes a log that is being written for a damaged
+one.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,7 @@ def spoil(path: Path, name: str, offset: int) -> None:
     (path / name).write_bytes(content)
 
 
-def test_a_look_says_what_a_start_goes_on_with_and_changes_nothing(tmp_path):
+def test_inspection_reports_the_recovered_state_and_changes_nothing(tmp_path):
     log = filled(tmp_path)
     (tmp_path / "0000000009.spare").write_bytes(bytes(12288))
     before = image(tmp_path)
@@ -65,7 +67,7 @@ def test_a_look_says_what_a_start_goes_on_with_and_changes_nothing(tmp_path):
 
 
 @pytest.mark.parametrize("segment", [0, 1, -1])
-def test_damage_is_named_and_what_lies_behind_it_is_still_read(tmp_path, segment):
+def test_damage_is_located_and_later_records_are_still_read(tmp_path, segment):
     filled(tmp_path)
     whole = look(str(tmp_path), OsFiles())
     name = whole.segments[segment].name
@@ -108,7 +110,7 @@ def test_a_damaged_header_and_a_missing_segment_are_named(tmp_path):
 
 
 class Vanishing(OsFiles):
-    """A file is gone as soon as it was opened."""
+    """A file system that deletes each file as soon as it is opened."""
 
     def open_read(self, path):
         file = super().open_read(path)
@@ -116,7 +118,7 @@ class Vanishing(OsFiles):
         return file
 
 
-def test_a_segment_that_is_deleted_meanwhile_is_passed_over(tmp_path):
+def test_a_segment_deleted_during_the_scan_is_skipped(tmp_path):
     filled(tmp_path)
     assert len(list(tmp_path.glob("*.wal"))) > 2
     names = {name for name, _, _ in records(str(tmp_path), Vanishing())}
@@ -136,7 +138,7 @@ def test_a_torn_tail_is_no_damage(tmp_path):
     assert view.segments[-1].gaps == ()
 
 
-def test_what_a_compaction_gave_up_is_not_judged(tmp_path):
+def test_obsolete_segments_are_not_checked(tmp_path):
     log = filled(tmp_path, close=False)
     first = tmp_path / f"{1:020d}.wal"
     kept = first.read_bytes()
@@ -162,12 +164,12 @@ class WatchedFile:
         self._before()
         part = self._rng.randrange(length + 1)
         first = self._file.pread(part, offset)
-        self._before()  # a read is not atomic: the second part is of later
+        self._before()  # reads are not atomic: the second part sees later writes
         return first + self._file.pread(length - part, offset + part) if len(first) == part else first
 
 
 class LivingFiles:
-    """The log goes on being written between any two calls, and in the middle of every read."""
+    """A file system on which the log is written to between any two calls, and in the middle of every read."""
 
     def __init__(self, disk: Disk, step: Callable[[], None]) -> None:
         self._disk, self._step, self._rng = disk, step, Random(7)
