@@ -1,25 +1,25 @@
-# The raftkv command and a node, without root: docs/docker.md. Build it from the root of the repository:
+# The raftkv CLI and server, running as a non-root user: see docs/docker.md. Build from the repository root:
 #
 #   docker build -f docker/Dockerfile -t raftkv .
 #
-# BASE may be any image of Debian or its kin with Python 3.11 or newer, Debian's own packages or python.org's.
-# An empty BASE is what docker-compose passes on when there is none.
+# BASE may be any Debian-based image with Python 3.11 or newer, from Debian's packages or from python.org.
+# docker-compose passes an empty BASE when the variable is unset.
 ARG BASE
 ARG IMAGE=${BASE:-python:3.11-slim-bookworm}
 
 FROM ${IMAGE} AS build
-# The first line is for an index of packages other than the usual one. No argument reaches the final image.
+# The first line selects a custom package index. None of these arguments reach the final image.
 ARG PIP_INDEX_URL PIP_EXTRA_INDEX_URL PIP_TRUSTED_HOST PIP_CERT \
     PIP_CONSTRAINT=/src/locked.txt PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore
 WORKDIR /src
 
-# Debian packs pip and the headers of its Python apart; any other Python has them.
+# Debian ships pip and the Python headers as separate packages. Other Pythons include them.
 RUN packages="gcc libc6-dev"; \
     case "$(command -v python3)" in /usr/bin/*) packages="$packages libpython3-dev python3-venv" ;; esac; \
     apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
       -o Dpkg::Options::=--force-unsafe-io $packages >/dev/null
 
-# What raftkv needs is a layer of its own, which a change of raftkv leaves alone.
+# Dependencies go in their own layer, which stays cached when raftkv changes.
 COPY pyproject.toml requirements/locked.txt ./
 RUN python3 -m venv /tools && /tools/bin/pip install -q --upgrade pip setuptools && \
     python3 -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' \
@@ -29,23 +29,23 @@ RUN python3 -m venv /tools && /tools/bin/pip install -q --upgrade pip setuptools
     /tools/bin/pip --python /opt/raftkv/bin/python install -q --no-index --no-deps /wheels/* && \
     find /opt/raftkv -name '*.so*' -exec strip --strip-debug {} +
 
-# The import ends the build when the compiled fast path is missing: the Python one would take its place in silence.
+# The import fails the build if the compiled fast path is missing. Otherwise raftkv would silently fall back to Python.
 COPY . .
 RUN /tools/bin/pip wheel -q --no-build-isolation --no-deps --wheel-dir /own . && \
     /tools/bin/pip --python /opt/raftkv/bin/python install -q --no-index --no-deps /own/* && \
     /opt/raftkv/bin/python -I -c 'import raftkv.fast._fast'
 
 FROM ${IMAGE}
-# The address for clients is in a file, because whatever a user gives wins over that. The health check must know the HTTP port.
+# The client address is set in a file, which has the lowest precedence. The HTTP address is a variable, because the health check reads it.
 ENV PATH=/opt/raftkv/bin:$PATH RAFTKV_CONFIG=/opt/raftkv/image/raftkv.toml RAFTKV_HTTP_LISTEN=0.0.0.0:8379
 EXPOSE 7379 8379 17379
-# /health, not /ready: an unhealthy container gets restarted by much that watches containers. That helps a node that has
-# halted, and harms one that loads its data, or waits for the others.
+# /health, not /ready, because many supervisors restart unhealthy containers. A restart helps a halted node, but harms one
+# that is loading its data or waiting for its peers.
 HEALTHCHECK --interval=5s --timeout=5s --retries=6 CMD ["python", "-IS", "/opt/raftkv/image/probe.py", "/health"]
 ENTRYPOINT ["raftkv"]
 CMD ["server"]
 
-# /etc/raftkv is for the password and the peer secret. Volumes take over the owner of the folders that they cover.
+# /etc/raftkv holds the password and the peer secret. A volume inherits the owner of the directory it is mounted on.
 RUN groupadd --gid 10001 raftkv && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /var/lib/raftkv raftkv && \
     install -d -o raftkv -g raftkv -m 700 /var/lib/raftkv /etc/raftkv
 COPY --from=build /opt/raftkv /opt/raftkv

@@ -1,23 +1,23 @@
-# Five nodes, every link between them and from clients through a toxiproxy, and `raftkv chaos` at work on them: it ends with
-# a verdict, as exit code, and a report:
+# Runs `raftkv chaos` against five nodes, with all peer and client connections going through toxiproxy. It writes a report,
+# and the exit code is the verdict:
 #
 #   docker compose -f docker/compose.chaos.yaml up --exit-code-from chaos
 #
-# Or leave it running, and have containers killed and paused, too, from this machine:
+# Or leave the cluster running and test it from the host, which can also kill and pause containers:
 #
 #   raftkv chaos run --cluster compose --nemesis partition,kill,pause
 x-node: &node
   image: ${IMAGE:-raftkv}
-  pull_policy: never  # it is built here, by the service toxiproxy
+  pull_policy: never  # built locally by the toxiproxy service
   depends_on: [toxiproxy]
   init: true
 
 x-settings: &settings
   RAFTKV_PEERS: n1=n1:17379,n2=n2:17379,n3=n3:17379,n4=n4:17379,n5=n5:17379
   RAFTKV_PEER_LISTEN: 0.0.0.0:17379
-  RAFTKV_INSECURE: "yes"  # only these containers reach the nodes
+  RAFTKV_INSECURE: "yes"  # only these containers can reach the nodes
   RAFTKV_EVENTUAL: "1"
-  RAFTKV_LOGFILE: /var/lib/raftkv/node.log  # in the node's volume, where the service chaos can read it
+  RAFTKV_LOGFILE: /var/lib/raftkv/node.log  # in the node's volume, where the chaos service can read it
   RAFTKV_LOGFILE_ROTATION: none
 
 services:
@@ -31,7 +31,7 @@ services:
     command: [toxiproxy, --host, 0.0.0.0, --config, /opt/raftkv/image/proxies.json]
     healthcheck: {disable: true}
     init: true
-    tmpfs: [/var/lib/raftkv]  # else the image's volume would be left behind by each start
+    tmpfs: [/var/lib/raftkv]  # otherwise each start would leave an anonymous volume behind
     ports: ["127.0.0.1:${TOXIPROXY_PORT:-8474}:8474", "127.0.0.1:${CLIENT_PORTS:-7401-7405}:7401-7405"]
 
   chaos:

@@ -1,16 +1,16 @@
-# Three nodes that begin as a cluster, for the Docker on one machine: docs/docker.md.
+# A three-node cluster on a single Docker host: see docs/docker.md.
 #
 #   docker compose -f docker/compose.yaml up
 #
-# Variables, from the environment or from the file .env beside this one, are listed on that page.
+# That page lists the variables, which come from the environment or from a .env file in this directory.
 x-node: &node
   image: ${IMAGE:-raftkv}
-  pull_policy: never  # it is built here, by the service secrets
+  pull_policy: never  # built locally by the secrets service
   depends_on:
     secrets: {condition: service_completed_successfully}
   restart: unless-stopped
-  stop_grace_period: 1m  # a leader hands over, and what is in memory goes to disk; Docker's own 10 seconds may be too few
-  init: true  # a signal in the first moments, when Python listens to none yet, ends the container all the same
+  stop_grace_period: 1m  # time to transfer leadership and flush to disk; Docker's default of 10 seconds may be too short
+  init: true  # so that a signal stops the container even before Python has installed its handlers
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]
@@ -19,12 +19,12 @@ x-node: &node
 x-settings: &settings
   RAFTKV_PEERS: n1=n1:17379,n2=n2:17379,n3=n3:17379
   RAFTKV_PEER_LISTEN: 0.0.0.0:17379
-  RAFTKV_CLUSTER_ID:  # only what a restore made needs one
+  RAFTKV_CLUSTER_ID:  # needed only for a restored cluster
   RAFTKV_REQUIREPASS_FILE: /etc/raftkv/password
   RAFTKV_PEER_SECRET_FILE: /etc/raftkv/peer-secret
 
 services:
-  # Runs once before the nodes: keeps what it is given, and makes up what is missing.
+  # Runs once before the nodes: stores the given secrets and generates any that are missing.
   secrets:
     image: ${IMAGE:-raftkv}
     pull_policy: never
@@ -35,7 +35,7 @@ services:
     environment: [RAFTKV_REQUIREPASS, RAFTKV_PEER_SECRET]
     entrypoint: [sh, /opt/raftkv/image/secrets.sh]
     healthcheck: {disable: true}
-    tmpfs: [/var/lib/raftkv]  # else the image's volume would be left behind by each start
+    tmpfs: [/var/lib/raftkv]  # otherwise each start would leave an anonymous volume behind
     volumes: [secrets:/etc/raftkv]
 
   n1:

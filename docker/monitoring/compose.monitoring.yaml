@@ -1,5 +1,5 @@
-# Prometheus and Grafana beside a cluster whose nodes are the services n1, n2, n3 (NODES=5: to n5). Paths are those of
-# the folder docker/, because compose.yaml there comes first: see docs/monitoring.md.
+# Prometheus and Grafana for a cluster whose nodes are the services n1 to n3 (to n5 with NODES=5). Paths are relative to
+# docker/, because compose.yaml from that directory is listed first: see docs/monitoring.md.
 services:
   prometheus:
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}
@@ -18,7 +18,7 @@ services:
   grafana:
     image: ${GRAFANA_IMAGE:-grafana/grafana:12.0.2}
     environment:
-      # Whoever reaches the port looks at the dashboards; nobody can log in. It asks nothing of the internet.
+      # Anyone who can reach the port can view the dashboards, and logins are disabled. Grafana makes no internet requests.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION: "true"
       GF_AUTH_DISABLE_LOGIN_FORM: "true"

@@ -137,7 +137,7 @@ def _address_conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], st
         owners: dict[str, str] = {}
         for node_id, address in getattr(settings, name).items():
             if is_wildcard(split_address(address)[0]):
-                yield (name,), f"{name}: nobody can connect to {address} of '{node_id}'; use an address that peers can reach"
+                yield (name,), f"{name}: no node can connect to {address} of '{node_id}'; use an address that peers can reach"
             if address in owners:
                 yield (name,), f"{name}: '{owners[address]}' and '{node_id}' have the same address {address}"
             owners[address] = node_id

@@ -159,7 +159,7 @@ def test_a_file_that_cannot_be_used(tmp_path, write):
         ({"redirect": "moved", "cluster_masters": "all"}, "the leader, which then is the only master"),
         ({"heartbeat_ms": 134}, "heartbeat_ms (134) must be below a third of election_timeout_ms (400)"),
         ({"peers": "n1=127.0.0.1:1,n2=127.0.0.1:1"}, "peers: 'n1' and 'n2' have the same address 127.0.0.1:1"),
-        ({"peers": "n1=127.0.0.1:1,n2=0.0.0.0:2"}, "peers: nobody can connect to 0.0.0.0:2 of 'n2'"),
+        ({"peers": "n1=127.0.0.1:1,n2=0.0.0.0:2"}, "peers: no node can connect to 0.0.0.0:2 of 'n2'"),
         ({"max_batch_bytes": "512mb"}, "max_batch_bytes must not be above max_pending_bytes"),
         ({"archive_dir": "data"}, "archive_dir (data) is where the node keeps its own files"),
         ({"archive_dir": "./data/log/", "data_dir": "data"}, "is where the node keeps its own files"),
@@ -174,7 +174,7 @@ def test_conflicting_settings(flags, expected):
 
 
 @pytest.mark.parametrize("place", ["data/archive", "archive", "data/logs", "../log", "/data"])
-def test_an_archive_may_be_anywhere_else(place):
+def test_archive_dir_may_be_outside_the_nodes_own_directories(place):
     assert Settings(archive_dir=place).archive_dir == Path(place)
 
 

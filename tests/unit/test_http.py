@@ -135,10 +135,10 @@ def test_ready_once_a_barrier_succeeds(node):
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
-        ({"voter": False}, "this node is a learner: it takes no clients before it has caught up and is promoted"),
+        ({"voter": False}, "this node is a learner: it is not ready for clients until it has caught up and been promoted"),
         (
             {"voter": False, "is_member": False, "leader_id": ""},
-            "this node is no member yet; any member adds it: raftkv cluster add n1 127.0.0.1:17379",
+            "this node is not a member yet; add it through any member: raftkv cluster add n1 127.0.0.1:17379",
         ),
         ({"voter": False, "is_member": False, "halted": "removed"}, "removed"),
     ],

@@ -157,7 +157,7 @@ def test_pods_form_a_cluster_that_survives_a_leader_restart(pods, founders):
 def test_cluster_grows_and_recovers_from_a_lost_volume(pods, founders):
     """Follows the steps in docs/kubernetes.md."""
     pods.start(3)
-    wait_until(lambda: "no member yet" in pods.probe(3, "readinessProbe")[1].get("reason", ""), "raftkv-3 waits")
+    wait_until(lambda: "not a member yet" in pods.probe(3, "readinessProbe")[1].get("reason", ""), "raftkv-3 waits")
     assert pods.probe(3, "livenessProbe")[0] == 200
     pods.change("add", "raftkv-3", f"{pods.host(3)}:17379", "--wait")
     pods.wait_ready(3)

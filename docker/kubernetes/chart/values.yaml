@@ -1,6 +1,6 @@
-# Pods. To change it on a running cluster, add or remove the member too: docs/kubernetes.md.
+# Number of pods. When changing it on a running cluster, also add or remove the member: see docs/kubernetes.md.
 replicas: 3
-# So many of them begin the cluster, as its first members. Never change it afterwards.
+# Number of pods that bootstrap the cluster as its initial members. Never change it afterwards.
 founders: 3
 
 image:
@@ -10,14 +10,14 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# The password of clients, and the secret that nodes prove to each other: in a Secret that is there already, with the
-# keys password and peer-secret; or given here, and the chart makes one.
+# The client password and the peer secret. Either name an existing Secret with the keys password and peer-secret, or
+# set the values here and the chart creates the Secret.
 secret:
   name: ""
   password: ""
   peerSecret: ""
 
-# TLS, with a Secret that has tls.crt, tls.key and ca.crt, as cert-manager makes them: docs/tls.md.
+# Enables TLS with a Secret that has tls.crt, tls.key and ca.crt, as created by cert-manager: see docs/tls.md.
 tls:
   secretName: ""
   # Each of these is "yes", "optional" or "no".
@@ -25,26 +25,26 @@ tls:
   peers: "yes"
   http: "no"
 
-# Settings of docs/configuration.md by their names: {fsync: everysec, maxclients: 500}
+# Settings from docs/configuration.md, by name: {fsync: everysec, maxclients: 500}
 settings: {}
 
-# Data over HTTP (docs/http.md), at port 9379 of the Service. hosts: names that it is called by beside the Service's own.
+# The HTTP API (docs/http.md), on port 9379 of the Service. hosts: accepted host names besides the Service's own.
 api:
   enabled: false
   hosts: []
 
 storage:
   size: 10Gi
-  # Empty: the cluster's default. Local SSDs make writes quick.
+  # Empty: the cluster's default. Local SSDs give the fastest writes.
   className: ""
 
-# All data is in memory, and while a snapshot is written what changes is there twice. A limit on the processor would
-# pause nodes, which looks like their death to the others.
+# All data is in memory, and pages modified during a snapshot are held twice. There is no CPU limit, because throttling
+# pauses a node, which its peers cannot tell from a crash.
 resources:
   requests: {cpu: "1", memory: 1Gi}
   limits: {memory: 2Gi}
 
-# Whether two pods may share a machine when there is no other: preferred (they may) or required (they wait).
+# preferred: pods share a machine if no other is available. required: they stay pending instead.
 antiAffinity: preferred
 nodeSelector: {}
 tolerations: []

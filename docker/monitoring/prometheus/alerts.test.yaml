@@ -1,4 +1,4 @@
-# Each failure as its cluster would show it to Prometheus, and every alert that fires then: promtool test rules alerts.test.yaml
+# Simulates the metrics of each failure and lists every alert that must fire: promtool test rules alerts.test.yaml
 rule_files: [alerts.yaml]
 evaluation_interval: 15s
 
@@ -45,10 +45,10 @@ tests:
         exp_alerts:
           - exp_labels: {job: raftkv, severity: critical}
             exp_annotations:
-              summary: "raftkv has 0 leaders: it takes no writes, or is cut in two"
+              summary: "raftkv has 0 leaders: it accepts no writes, or is partitioned"
               remedy: >-
-                Start nodes until a majority of the voters runs, and see that they reach each other's peer ports. If a
-                majority is lost for good: raftkv recover.
+                Start nodes until a majority of the voters is running, and check that they can reach each other's peer ports. If a
+                majority is permanently lost, use raftkv recover.
 
   - name: of two clusters, one has two leaders
     interval: 15s
@@ -72,7 +72,7 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{alertname="RaftkvElectionsGoOn"}', value: 1}]
 
-  - name: n1 halts, n2 cannot keep up, and a change of the members finds no majority
+  - name: n1 halts, n2 cannot keep up, and a membership change cannot reach a majority
     interval: 15s
     input_series:
       - {series: 'raftkv_raft_halted{job="raftkv", instance="n1"}', values: 0 1x20}
@@ -110,7 +110,7 @@ tests:
           - {labels: '{alertname="RaftkvDiskFillsUp"}', value: 1}
           - {labels: '{alertname="RaftkvDiskFull", member="n1"}', value: 1}
 
-  - name: the disk of n1 stalls again and again, that of n2 is slow, n3 is well
+  - name: the disk of n1 stalls repeatedly, that of n2 is slow, and n3 is healthy
     interval: 15s
     input_series:
       - {series: 'raftkv_disk_wait_seconds{job="raftkv", instance="n1"}', values: 0 0 3 0 0 4 0 0 3 0 0 4 0 0 3 0 0 4 0 0 3 0 0 4}
@@ -216,7 +216,7 @@ tests:
           - {labels: '{alertname="RaftkvNotVerified", instance="n1"}', value: 1}
           - {labels: '{alertname="RaftkvBadValue", instance="n2"}', value: 1}
 
-  - name: the certificate of n1 has a week left, and its successor came with the wrong key
+  - name: the certificate of n1 has a week left, and its replacement has the wrong key
     interval: 1m
     input_series:
       - {series: 'raftkv_tls_expiry_timestamp_seconds{job="raftkv", instance="n1", setting="tls_cert_file"}', values: 604800x10}
@@ -230,7 +230,7 @@ tests:
           - {labels: '{alertname="RaftkvCertificateExpires", instance="n1"}', value: 1}
           - {labels: '{alertname="RaftkvCertificateRefused", instance="n1"}', value: 1}
 
-  - name: n1 is cut off from n2, whose clock is far ahead
+  - name: n1 is partitioned from n2, whose clock is far ahead
     interval: 15s
     input_series:
       - {series: 'raftkv_eventual_behind_seconds{job="raftkv", instance="n1", peer="n2"}', values: 0+15x20}

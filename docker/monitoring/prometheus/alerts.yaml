@@ -1,4 +1,4 @@
-# What each metric means: docs/metrics.md. `promtool test rules alerts.test.yaml` plays failures against these rules.
+# docs/metrics.md describes the metrics. `promtool test rules alerts.test.yaml` tests these rules against simulated failures.
 groups:
   - name: raftkv
     rules:
@@ -7,47 +7,47 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} does not answer"
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is down"
           remedy: >-
-            See whether its process runs, and what its log says last. A node that loads its data answers here when it
-            has done so; until then /ready says how far it is. The cluster serves while a majority of its voters does.
+            Check that its process is running, and read the end of its log. A starting node serves metrics only after it has
+            loaded its data; until then /ready shows the progress. The cluster is available while a majority of voters is up.
 
-      # Without any node that answers there is no role to add up; then the second part says 0.
+      # If no node responds there are no roles to sum, and the second operand supplies 0.
       - alert: RaftkvNotOneLeader
         expr: >-
           (sum by (job) (raftkv_raft_role{role="leader"}) or 0 * sum by (job) (up{job=~"raftkv.*"})) != 1
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has {{ $value }} leaders: it takes no writes, or is cut in two"
+          summary: "{{ $labels.job }} has {{ $value }} leaders: it accepts no writes, or is partitioned"
           remedy: >-
-            Start nodes until a majority of the voters runs, and see that they reach each other's peer ports. If a
-            majority is lost for good: raftkv recover.
+            Start nodes until a majority of the voters is running, and check that they can reach each other's peer ports. If a
+            majority is permanently lost, use raftkv recover.
 
       - alert: RaftkvElectionsGoOn
         expr: max by (job) (rate(raftkv_raft_leader_changes_total[5m])) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} changes its leader again and again"
+          summary: "{{ $labels.job }} keeps changing its leader"
           remedy: >-
-            Look for a processor, disk or network that is too slow for election_timeout_ms, and raise that setting on
-            every node if it cannot be helped.
+            Look for a CPU, disk or network that is too slow for election_timeout_ms. If that cannot be fixed, raise the setting
+            on every node.
 
       - alert: RaftkvHalted
         expr: raftkv_raft_halted == 1
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} stopped serving"
-          remedy: "Its /health and its log say why, and what to do."
+          remedy: "Its /health endpoint and its log give the cause and the fix."
 
       - alert: RaftkvApplyPaused
         expr: raftkv_raft_apply_paused == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} applies no log entries"
-          remedy: "RAFT.STATUS apply_paused waiting_for says why. Follow the runbook in docs/failed-apply.md."
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has stopped applying log entries"
+          remedy: "RAFT.STATUS apply_paused waiting_for shows the cause. Follow the runbook in docs/failed-apply.md."
 
       - alert: RaftkvInternalError
         expr: increase(raftkv_internal_errors_total[15m]) > 0
@@ -61,7 +61,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The replicas of {{ $labels.job }} hold different data, and no majority agrees"
-          remedy: "Start the voters that are down. If all are up, choose the right one and run RAFT.REPAIR on the others."
+          remedy: "Start the voters that are down. If all are up, choose the correct replica and run RAFT.REPAIR on the others."
 
       - alert: RaftkvBadValue
         expr: raftkv_bad_values > 0
@@ -74,39 +74,39 @@ groups:
         expr: increase(raftkv_digest_mismatches_total[1h]) > 0 or raftkv_digest_mismatches_total > 0 unless raftkv_digest_mismatches_total offset 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} differed from the majority"
-          remedy: "It repairs itself. The cause is a bug or bad memory: keep its log and snapshots/replaced."
+          summary: "{{ $labels.instance }} of {{ $labels.job }} diverged from the majority"
+          remedy: "The node repairs itself. The cause is a bug or faulty memory, so keep its log and snapshots/replaced for analysis."
 
       - alert: RaftkvStateRepairStuck
         expr: raftkv_state_repair_active == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} gets no snapshot to repair its state"
-          remedy: "See whether the other members run and can write snapshots, and whether its disk has room."
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has not received a snapshot to repair its state"
+          remedy: "Check that the other members are running and can write snapshots, and that this node has free disk space."
 
       - alert: RaftkvNotVerified
         expr: raftkv_digest_verified_age_seconds > 1800
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} has not agreed with a majority for {{ $value | humanizeDuration }}"
-          remedy: "A majority must be up, upgraded and able to fork. Their logs say why a digest failed."
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has not verified its digest against a majority for {{ $value | humanizeDuration }}"
+          remedy: "A majority must be up, upgraded and able to fork. The logs show why a digest failed."
 
       - alert: RaftkvMemberUnreachable
         expr: raftkv_raft_peer_connected == 0 and on (job, instance) raftkv_raft_role{role="leader"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.peer }} of {{ $labels.job }} has no link to the leader, {{ $labels.instance }}"
-          remedy: "See whether the member runs, and whether both reach each other's peer port. Gone for good: raftkv cluster replace."
+          summary: "{{ $labels.peer }} of {{ $labels.job }} is not connected to the leader, {{ $labels.instance }}"
+          remedy: "Check that the member is running and that both can reach each other's peer port. If it is permanently lost, use raftkv cluster replace."
 
       - alert: RaftkvMembersChangeStuck
         expr: max by (job) (raftkv_raft_changing) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "A change of the members of {{ $labels.job }} finds no majority"
-          remedy: "raftkv cluster status shows who does not answer; start those nodes."
+          summary: "A membership change in {{ $labels.job }} cannot reach a majority"
+          remedy: "raftkv cluster status shows which nodes are unreachable. Start them."
 
       - alert: RaftkvBehind
         expr: raftkv_raft_commit_index - raftkv_raft_applied_index > 1000
@@ -114,7 +114,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} is {{ $value }} log entries behind"
-          remedy: "It cannot keep up: give it a processor core of its own, or send fewer long commands (SLOWLOG GET)."
+          remedy: "The node cannot keep up. Give it a dedicated CPU core, or send fewer long commands (SLOWLOG GET)."
 
   - name: raftkv-disk
     rules:
@@ -122,8 +122,8 @@ groups:
         expr: max by (job, member, kind) (raftkv_alarm) == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} refuses what takes space: {{ $labels.member }} raised the alarm {{ $labels.kind }}"
-          remedy: "Make room on the disk of {{ $labels.member }}, or delete keys; the alarm ends above disk_high_bytes."
+          summary: "{{ $labels.job }} rejects writes that use space: {{ $labels.member }} raised the alarm {{ $labels.kind }}"
+          remedy: "Free disk space on {{ $labels.member }}, or delete keys. The alarm clears above disk_high_bytes."
 
       - alert: RaftkvDiskFillsUp
         expr: raftkv_disk_free_bytes < 1024 * 1024 * 1024
@@ -131,15 +131,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} has {{ $value | humanize1024 }}B of disk left"
-          remedy: "Enlarge the disk or delete keys: below disk_low_bytes the whole cluster refuses what takes space."
+          remedy: "Enlarge the disk or delete keys. Below disk_low_bytes the whole cluster rejects writes that use space."
 
       - alert: RaftkvDiskStalls
         expr: max_over_time(raftkv_disk_wait_seconds[1m]) > 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} of {{ $labels.job }} keeps writes waiting for {{ $value | humanizeDuration }}"
-          remedy: "Look at what else uses this disk, and at the system's log for its errors; replace it or move the node."
+          summary: "The disk of {{ $labels.instance }} of {{ $labels.job }} stalls writes for {{ $value | humanizeDuration }}"
+          remedy: "Check what else uses this disk, and the system log for disk errors. Replace the disk or move the node."
 
       - alert: RaftkvDiskSlow
         expr: >-
@@ -147,15 +147,15 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "One in a hundred syncs of {{ $labels.instance }} of {{ $labels.job }} takes {{ $value | humanizeDuration }}"
-          remedy: "Writes are as slow as the disks of a majority: use local SSDs, and nothing else on them."
+          summary: "The p99 fsync latency of {{ $labels.instance }} of {{ $labels.job }} is {{ $value | humanizeDuration }}"
+          remedy: "Every write waits for the disks of a majority. Use dedicated local SSDs."
 
       - alert: RaftkvSnapshotsFail
         expr: increase(raftkv_snapshots_failed_total[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} cannot write its snapshot, so its log grows"
-          remedy: "Its log says why; mostly there is no room on the disk, or no memory for a second process."
+          remedy: "Its log shows the cause, usually a full disk or too little memory to fork."
 
       - alert: RaftkvArchiveFails
         expr: raftkv_archive_working == 0
@@ -163,7 +163,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} cannot archive"
-          remedy: "Its log says why. Mend archive_dir before the log kept for it reaches archive_retain_bytes: then a gap follows."
+          remedy: "Its log shows the cause. Fix archive_dir before the retained log reaches archive_retain_bytes, or the archive gets a gap."
 
       - alert: RaftkvArchiveBehind
         expr: raftkv_archive_lag_seconds > 300
@@ -171,7 +171,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The archive of {{ $labels.instance }} of {{ $labels.job }} is {{ $value | humanizeDuration }} behind"
-          remedy: "The disk of archive_dir is too slow, or archive_file_s is above five minutes: then raise this limit."
+          remedy: "The disk of archive_dir is too slow, or archive_file_s is above five minutes. In the latter case, raise this alert's threshold."
 
   - name: raftkv-memory
     rules:
@@ -180,8 +180,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} refuses writes: its data is above maxmemory"
-          remedy: "Delete keys, raise maxmemory, or choose a maxmemory-policy that may evict them (CONFIG SET, at any node)."
+          summary: "{{ $labels.job }} rejects writes: its data is above maxmemory"
+          remedy: "Delete keys, raise maxmemory, or choose a maxmemory-policy that can evict them (CONFIG SET, on any node)."
 
       - alert: RaftkvMemoryFillsUp
         expr: raftkv_memory_warning == 1 unless on (job, instance) raftkv_memory_limit_bytes{policy=~"allkeys-.*"}
@@ -189,7 +189,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The data of {{ $labels.instance }} of {{ $labels.job }} is above memory_warning_threshold"
-          remedy: "Writes are refused at maxmemory when no key may be evicted. Delete keys, or raise maxmemory."
+          remedy: "Writes are rejected at maxmemory if no key can be evicted. Delete keys, or raise maxmemory."
 
   - name: raftkv-tls
     rules:
@@ -198,7 +198,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A certificate in {{ $labels.setting }} of {{ $labels.instance }} of {{ $labels.job }} has {{ $value | humanizeDuration }} left"
-          remedy: "Replace the file; the node reads it by itself. With certificates that live for days only, lower this limit."
+          remedy: "Replace the file; the node reloads it automatically. For short-lived certificates, lower this alert's threshold."
 
       - alert: RaftkvCertificateRefused
         expr: raftkv_tls_files_refused == 1
@@ -206,7 +206,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} cannot use its changed TLS files, and would not start with them"
-          remedy: "Its log says which file is wrong, and how. Until that is mended, the old certificate serves."
+          remedy: "Its log shows which file is invalid and why. The old certificate stays in use until it is fixed."
 
   - name: raftkv-eventual
     rules:
@@ -215,13 +215,13 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} has heard nothing new from {{ $labels.peer }} for {{ $value | humanizeDuration }}"
-          remedy: "See whether {{ $labels.peer }} runs, and whether both reach each other's peer port. Both go on taking writes."
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has received no updates from {{ $labels.peer }} for {{ $value | humanizeDuration }}"
+          remedy: "Check that {{ $labels.peer }} is running and that both can reach each other's peer port. Both keep accepting writes."
 
       - alert: RaftkvClockAhead
         expr: increase(raftkv_eventual_ahead_total[5m]) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} gets writes whose date is too far ahead"
-          remedy: "Set the clocks of all nodes (NTP, chrony). The writes are taken when their time has come."
+          summary: "{{ $labels.instance }} of {{ $labels.job }} receives writes with timestamps too far in the future"
+          remedy: "Synchronize the clocks of all nodes (NTP, chrony). The writes are applied once the local clock catches up."

@@ -5,7 +5,7 @@ global:
 rule_files: [/etc/prometheus/alerts.yaml]
 
 scrape_configs:
-  # One job a cluster: alerts and dashboards tell clusters apart by the job, whose name begins with raftkv.
+  # One job per cluster. Alerts and dashboards identify a cluster by its job, whose name must start with raftkv.
   - job_name: raftkv
     file_sd_configs:
       - files: [/etc/prometheus/nodes.yaml]

@@ -126,9 +126,9 @@ def require_leader(node: Node) -> None:
     if status.role == "leader":
         return
     if not status.leader_id and not status.is_member:
-        raise NoLeaderError(f"{status.node_id} is no member of the cluster yet; ask one that is")
+        raise NoLeaderError(f"{status.node_id} is not a member of the cluster yet; send this to a member")
     if not status.leader_id:
-        raise NoLeaderError(f"{status.node_id} does not lead, and knows nobody who does; try again")
+        raise NoLeaderError(f"{status.node_id} does not lead, and knows no leader; try again")
     address = node.client_address(status.leader_id) or "an address that is not known yet"
     raise NoLeaderError(f"{status.node_id} does not lead; the leader is {status.leader_id}, for clients at {address}")
 
@@ -160,7 +160,7 @@ async def raft_add(context: ServerContext, argv: Argv) -> Reply:
         raise CommandError(str(error)) from None
     if is_wildcard(split_address(address)[0]):
         raise CommandError(
-            f"nobody can connect to {address}; use an address at which the other nodes can reach {node_id}"
+            f"no node can connect to {address}; use an address at which the other nodes can reach {node_id}"
         )
     promote, replaces = True, ""
     rest = argv[3:]

@@ -228,11 +228,11 @@ async def _probe(node: Node, barriers: _Barriers) -> str:
                 f"the members know {status.node_id} with another data directory, which was wiped or replaced: raftkv cluster remove "
                 f"{status.node_id}, then raftkv cluster add {own}"
             )
-        return f"this node is no member yet; any member adds it: raftkv cluster add {own}"
+        return f"this node is not a member yet; add it through any member: raftkv cluster add {own}"
     if not status.leader_id:
         return "no leader is known"
     if not status.voter:
-        return "this node is a learner: it takes no clients before it has caught up and is promoted"
+        return "this node is a learner: it is not ready for clients until it has caught up and been promoted"
     error = await barriers.run()
     return "" if error is None else error.message
 

@@ -95,7 +95,7 @@ class TestChanges:
         [
             ("RAFT.ADD N4 db4:17379", "'N4' is not a node id"),
             ("RAFT.ADD n4 db4", "'db4' is not host:port"),
-            ("RAFT.ADD n4 0.0.0.0:17379", "nobody can connect to 0.0.0.0:17379"),
+            ("RAFT.ADD n4 0.0.0.0:17379", "no node can connect to 0.0.0.0:17379"),
             ("RAFT.ADD n4 db4:17379 REPLACES", "syntax error"),
             ("RAFT.ADD n4 db4:17379 VOTER", "syntax error"),
             ("RAFT.ADD n4 db4:17379 LEARNER REPLACES n2", "do not go together"),
@@ -115,7 +115,7 @@ class TestChanges:
         ):
             server.line(line)
         server.node.replicator.follow("")
-        with pytest.raises(NoLeaderError, match="knows nobody who does"):
+        with pytest.raises(NoLeaderError, match="knows no leader"):
             server.line(line)
 
     def test_removed_node_reports_its_removal(self, removed):
@@ -204,6 +204,6 @@ class TestNoMember:
         assert server.line("RAFT.STATUS members voter") == {b"members": 0, b"voter": 0}
         [own] = server.line("RAFT.MEMBERS")[b"members"]
         assert (own[b"node"], own[b"role"]) == (b"n1", b"none")
-        with pytest.raises(NoLeaderError, match="n1 is no member of the cluster yet; ask one that is"):
+        with pytest.raises(NoLeaderError, match="n1 is not a member of the cluster yet; send this to a member"):
             server.line("RAFT.ADD n4 db4:1")
         assert server.line("SENTINEL GET-MASTER-ADDR-BY-NAME raftkv") is not None
