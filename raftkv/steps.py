@@ -13,7 +13,7 @@ from itertools import chain, islice, pairwise
 from typing import Any, Final, TypeVar
 
 STEP: Final = 1 << 16
-"""Number of elements handled per call, which takes some tens of milliseconds at most."""
+"""Number of elements handled per call, which takes about ten milliseconds."""
 
 _Item = TypeVar("_Item")
 _Key = TypeVar("_Key", bound=Hashable)

@@ -1,4 +1,4 @@
-"""How the tests are spread over the workers of pytest-xdist."""
+"""Scheduling of tests across pytest-xdist workers."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from xdist.scheduler import LoadScopeScheduling
 from tests.ports import WORKER, WORKERS
 
 CLUSTERS = "tests/integration/"
-"""Real processes, whose elections and deadlines need the processor in time. They wait a good deal, too."""
+"""Tests with real processes. Their elections and deadlines need timely CPU, but they spend much time waiting."""
 SIMULATED = ("tests/simulation/test_matrix.py", "tests/simulation/")
-"""Virtual time: these only need the processor, at any time. The longest come first."""
+"""Tests in virtual time, which need CPU but are not timing-sensitive. The longest come first."""
 SHARING = (CLUSTERS, "tests/differential/test_eventual.py", "tests/simulation/test_coverage.py")
-"""Tests of a file share what takes long to make."""
+"""Paths in which the tests of a file share an expensive fixture."""
 PATIENCE = 10
-"""Niceness: a tenth of a core where others want it, and all that they leave."""
+"""Niceness of the background worker: about a tenth of a contended core, plus all idle time."""
 YOUNG_OBJECTS = 50_000
-"""As in a node. A database is 16,384 dicts: by Python's default, making one starts twenty collections."""
+"""The GC threshold that nodes use. A database is 16,384 dicts, which triggers twenty collections by default."""
 
 
 class ByCost(LoadScopeScheduling):
-    """A file whose tests share a cluster, or the like, goes to one worker; all other tests go one by one.
+    """Sends each file with a shared fixture to one worker, and distributes all other tests individually.
 
-    With ``--patient``, the last worker takes simulations for as long as clusters run, and then ends.
+    With ``--patient``, the last worker runs simulations while cluster tests are still running, and then exits.
     """
 
     def _split_scope(self, nodeid: str) -> str:

@@ -1,8 +1,8 @@
-"""Nodes that are forked from a process which has imported everything: most of a start's processor time is imports.
+"""Starts nodes by forking a preloaded fork server, because imports take most of a node's startup CPU time.
 
-A node is a process of its own as ever, and runs ``raftkv.cli.main`` with its words and its environment. The first three
-of a cluster come from different processes, because replicas must agree although their sets hash in different orders.
-``python -m tests.forks`` is such a process: it reads a request a line from standard input, and answers on standard output.
+Each node is still its own process, and runs ``raftkv.cli.main`` with its own arguments and environment. The first three
+nodes of a cluster come from different fork servers, so that replicas must agree despite different hash seeds. ``python
+-m tests.forks`` is the fork server: it reads one request per line from stdin and replies on stdout.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PR_SET_PDEATHSIG = 1
 
 
 class Forked:
-    """What clusters use of :class:`subprocess.Popen`, for a child of a :class:`Nursery`."""
+    """The subset of :class:`subprocess.Popen` that clusters use, for a child of a :class:`ForkServer`."""
 
     def __init__(self, nursery, pid):
         self._nursery = nursery
@@ -49,7 +49,7 @@ class Forked:
         return self.returncode
 
     def send_signal(self, number):
-        if self.poll() is None:  # until then its pid is no other process's
+        if self.poll() is None:  # the pid cannot be reused until the child is reaped
             os.kill(self.pid, number)
 
     def terminate(self):
@@ -60,7 +60,7 @@ class Forked:
 
 
 class Nursery:
-    """The process that nodes are forked from, seen from outside."""
+    """A handle to one fork server process."""
 
     def __init__(self):
         self._lock = threading.Lock()
@@ -83,13 +83,13 @@ class Nursery:
 
 
 class Nurseries:
-    """All of them, from the first node on."""
+    """The fork servers of a test run, started on first use."""
 
     def __init__(self):
         self._nurseries = []
 
     def spawn(self, member, members, extra=(), env=None):
-        """As :func:`raftkv.cli.topology.spawn`, which starts those whose environment has more than settings."""
+        """Like :func:`raftkv.cli.topology.spawn`, and falls back to it if ``env`` holds more than settings."""
         if not all(name.startswith("RAFTKV_") for name in env or {}):
             return topology.spawn(member, members, extra, env)
         member.directory.mkdir(parents=True, exist_ok=True)
@@ -100,7 +100,7 @@ class Nurseries:
         return process
 
     def run(self, *words, timeout=90.0):
-        """What ``raftkv`` with these words does, as text."""
+        """Run ``raftkv`` with these arguments, and return the completed process with its output as text."""
         with tempfile.TemporaryDirectory() as folder:
             out, err = Path(folder, "out"), Path(folder, "err")
             process = self._fork(0, words, out, err)
@@ -111,7 +111,7 @@ class Nurseries:
             return subprocess.CompletedProcess(words, code, out.read_text(), err.read_text())
 
     def start(self, *words, output):
-        """The same as a process that runs on, and writes to the file ``output``."""
+        """Start ``raftkv`` in the background, with its output going to the file ``output``."""
         output.touch()
         return self._fork(0, words, output, output)
 
@@ -129,10 +129,10 @@ class Nurseries:
 
 
 FORKS = Nurseries()
-"""Those of this run; ``tests/integration/conftest.py`` ends them."""
+"""The fork servers of this run. ``tests/integration/conftest.py`` shuts them down."""
 
 
-# ------------------------------------------------------------------------ in that process
+# ------------------------------------------------------------------------ inside the fork server
 def main():
     for name in (
         "raftkv.server.start",
@@ -156,7 +156,7 @@ def main():
 
 
 def become(request):
-    """The process of ``request``; does not return."""
+    """Run the requested command in the forked child. Never returns."""
     from raftkv.cli.main import main as run
 
     os.setpgid(0, 0)

@@ -1,6 +1,6 @@
-"""Ports for what the tests start: each worker of pytest-xdist has its own, and uses one again as late as it can.
+"""Port allocation for tests. Each pytest-xdist worker has its own ports, and reuses a port as late as possible.
 
-A port that is free now may belong to a node that is down and will be started again, by this worker or by another.
+A port that is free now may belong to a stopped node that this worker or another will restart.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ WORKER: Final = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("g
 
 
 def is_mine(port: int) -> bool:
-    """Whether this worker may use ``port``. The offsets of a fixed layout are multiples of 1000: all its ports are one worker's."""
+    """Return whether this worker may use ``port``.
+
+    The offsets of a fixed layout are multiples of 1000, so all of a node's ports belong to the same worker.
+    """
     return port % 1000 * WORKERS // 1000 == WORKER
 
 
@@ -28,16 +31,16 @@ _TURN: Final = cycle(random.SystemRandom().sample(_MINE, len(_MINE)))
 
 
 def free_ports(count: int) -> list[int]:
-    """Different ports of this worker that nobody listens on."""
+    """Return distinct free ports of this worker."""
     return topology.free_ports(count, among=_TURN)
 
 
 def free_layout(count: int, directory: Path) -> list[Member]:
-    """Members on ports of this worker that are free now."""
+    """Return members on free ports of this worker."""
     return topology.free_layout(count, directory, among=_TURN)
 
 
 def free_fixed_layout(count: int, directory: Path) -> int:
-    """The first port of a ``fixed_layout`` whose ports are this worker's, and free now."""
+    """Return a base port for ``fixed_layout`` such that all the layout's ports are free and belong to this worker."""
     ports = (port for port in _TURN if port + topology.PEER_OFFSET + count in FREE_PORTS and is_mine(port + count - 1))
     return next(port for port in ports if not ports_in_use(fixed_layout(count, port, directory)))

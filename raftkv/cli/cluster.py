@@ -127,7 +127,7 @@ def _replace(
     admin: Admin, link: Link, old: Annotated[str, typer.Argument(metavar="OLD", help="Id of the member that leaves.")],
     node: NodeId, address: Address, wait: Wait = False, wait_timeout: WaitFor = WAIT_S,
 ) -> None:  # fmt: skip
-    """Add a new node that takes the place of OLD once it has caught up; OLD may be dead."""
+    """Add a new node that replaces OLD once it has caught up; OLD may be dead."""
     words = ["RAFT.ADD", node, address, "REPLACES", old]
     text = f"{node} is a member; {old} is removed and {node} votes as soon as it has caught up"
     _join(admin, link, words, text, wait_s=wait_timeout if wait else None)
@@ -171,7 +171,7 @@ def _remove(admin: Admin, link: Link, node: NodeId) -> None:
     group = admin.change(["RAFT.REMOVE", node], lambda now: now.get(node) is None)
     link.answer(
         group,
-        f"{node} is removed ({group.strength}). Its process, if it runs, stops serving and says so; end "
+        f"{node} is removed ({group.strength}). Its process, if it runs, stops serving; stop "
         f"it and delete its data directory, which no node of this cluster admits any more. Take it out of the clients' "
         f"lists of nodes.",
     )
@@ -208,4 +208,4 @@ def _transfer(
     """Transfer leadership to NODE or, by default, to the voter with the most up-to-date log."""
     words = ["RAFT.TRANSFER", *([node] if node else [])]
     group = admin.change(words, lambda now: not node or now.fields["leader_id"] == node)
-    link.answer(group, f"{group.fields['leader_id'] or 'nobody yet'} leads")
+    link.answer(group, f"{group.fields['leader_id'] or 'no node yet'} leads")

@@ -316,11 +316,11 @@ def lines(report: dict[str, Any]) -> list[str]:
     kinds = ", ".join(f"{count:,} {kind}" for kind, count in report["types"].items())
     lines = [f"imported {report['keys']:,} keys" + (f" ({kinds})" if kinds else "")]
     if report["libraries"]:
-        lines.append(f"and {report['libraries']:,} libraries of functions")
+        lines.append(f"and {report['libraries']:,} function libraries")
     if report["commands"]:
         lines.append(f"replayed {report['commands']:,} commands")
     if report["failed"]:
-        lines.append(f"{report['failed']:,} of them answered an error, which Redis passes over, too")
+        lines.append(f"{report['failed']:,} of them returned an error, which Redis also ignores")
     if report["expired"]:
         lines.append(f"{report['expired']:,} keys had expired")
     lines += left_out(report["skipped"])

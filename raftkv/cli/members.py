@@ -103,7 +103,7 @@ class Admin:
         except UnknownOutcomeError as error:
             group = self.look()
             if not happened(group):
-                msg = f"it is not known whether this takes place ({error.message}); see: raftkv cluster status"
+                msg = f"it is unknown whether the change took effect ({error.message}); see: raftkv cluster status"
                 raise UnknownOutcomeError(msg) from error
             return group
         return self.look()
@@ -120,7 +120,7 @@ class Admin:
             group = self.look()
             member = group.get(node_id)
             if member is None:
-                raise GoneError(f"{node_id} is no member any more: somebody removed it")
+                raise GoneError(f"{node_id} is no longer a member: it was removed")
             if member["voter"]:
                 return group
             if group.is_too_old(member):
@@ -131,7 +131,7 @@ class Admin:
                 )
             progress = describe(member)
             if monotonic() >= until:
-                msg = f"not yet a voter after {within_s:g} s ({progress}); it goes on by itself, see: raftkv cluster status"
+                msg = f"not yet a voter after {within_s:g} s ({progress}); promotion continues in the background, see: raftkv cluster status"
                 raise RaftKVError(msg)
             tell(progress)
             time.sleep(POLL_S)
@@ -200,7 +200,7 @@ def summary(group: Group) -> str:
     if "cluster_version" in fields:  # absent on older nodes
         text += f"; cluster version {fields['cluster_version']}"
     if fields["changing"]:
-        text += f"; a change of the members (entry {fields['configuration_index']}) is not committed yet"
+        text += f"; a membership change (entry {fields['configuration_index']}) is not committed yet"
     databases = fields.get("eventual_databases")  # absent on older nodes
     if databases:
         text += f"; eventual databases: {', '.join(map(str, databases))}"
@@ -213,8 +213,8 @@ def _counted(number: int, what: str) -> str:
 
 def table(group: Group) -> str:
     """Format the members as a table."""
-    columns = ("node", "role", "supports", "behind", "heard of", "clients", "peers", "disk", "")
-    return tables.table(columns, (_row(one, group) for one in group.members), {"supports", "behind", "heard of"})
+    columns = ("node", "role", "supports", "behind", "last contact", "clients", "peers", "disk", "")
+    return tables.table(columns, (_row(one, group) for one in group.members), {"supports", "behind", "last contact"})
 
 
 def _row(member: Fields, group: Group) -> list[str]:
@@ -230,7 +230,7 @@ def _row(member: Fields, group: Group) -> list[str]:
     elif limit < supported:
         notes.append(f"max_cluster_version {limit}")
     if member["replaces"]:
-        notes.append(f"takes the place of {member['replaces']}")
+        notes.append(f"replaces {member['replaces']}")
     elif member["promote"]:
         notes.append("will be promoted")
     behind = "" if leads or member["lag"] < 0 else str(member["lag"])
@@ -243,7 +243,7 @@ def _row(member: Fields, group: Group) -> list[str]:
 def alarms_text(standing: list[Fields]) -> str:
     """Format the alarms as a table."""
     if not standing:
-        return "no alarm stands"
+        return "no active alarms"
     rows = [[one["node"], one["kind"], _moment(one["since_ms"]), one["reason"]] for one in standing]
     return tables.table(("node", "alarm", "since (UTC)", "reason"), rows)
 
@@ -274,5 +274,5 @@ def start_advice(node_id: str, address: str, cluster_id: str) -> str:
         f"  --peer-advertise {address}",
     ]
     if not is_loopback(host):
-        lines.append("It needs the peer_secret and the requirepass of the others.")
+        lines.append("It needs the peer_secret and the requirepass of the other members.")
     return "\n".join(lines)

@@ -185,7 +185,7 @@ def warning(report: Report, new_id: str) -> Iterable[str]:
     yield f"It goes on from entry {report.last_index} (last term {report.last_term})."
     yield "WHAT MAY BE LOST: every write that was acknowledged by the other members and had not reached this node."
     if learner is not None or not report.is_member:
-        yield "  THIS NODE WAS NO VOTER: that may be much."
+        yield "  THIS NODE WAS NOT A VOTER: the loss may be large."
     yield (
         f"WHAT MAY APPEAR: entries after {covered} may never have been committed; they are applied now, also those "
         "whose clients were told that the outcome is unknown."
@@ -211,7 +211,7 @@ def closing(report: Report, new_id: str, index: int, data: Path) -> Iterable[str
     yield "   log says who the members are. Then start it; it elects itself, applies its whole log, and serves:"
     yield f"     raftkv server --id {node_id} --cluster-id {new_id} --data {quote(str(data))} ...   (the rest as before)"
     yield "2. Delete, or lock away, the old data of the other members. Never start it again."
-    yield "3. One voter alone survives nothing: add fresh nodes, each with an empty directory, and wait until it is a voter:"
+    yield "3. A single voter tolerates no failure: add fresh nodes, each with an empty directory, and wait until it is a voter:"
     yield f"     raftkv server --id NEW --join --cluster-id {new_id} --data EMPTY ...   (peer_listen reachable, same peer_secret)"
     yield "     raftkv cluster add NEW HOST:PORT                                        (its peer address)"
     yield "4. Tell the clients' owners: acknowledged writes may be missing, and unknown ones may be there."

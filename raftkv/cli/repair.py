@@ -101,8 +101,8 @@ def shown(finding: Finding) -> Iterator[str]:
         here = ", this node" if one.node_id == finding.node_id else ""
         yield f"member       {one.node_id} at {one.address or 'an unknown address'}{'' if one.voter else ', learner'}{here}"
     yield ""
-    yield "What happens: all of it is moved aside and kept, and this node begins empty, with another disk id. When it is started, a"
-    yield "leader makes it a member without a vote, and it gets everything; then it votes again. For that a majority of the OTHER"
+    yield "What happens: the data is moved aside and kept, and this node starts empty, with a new disk id. When it starts, the"
+    yield "leader makes it a learner, sends it all data, and promotes it to voter again. For that a majority of the OTHER"
     yield "voters must be up, with their data. If another one is damaged, too: copy both directories first (docs/repair.md)."
 
 
@@ -111,5 +111,5 @@ def _say(finding: Finding, aside: str, *, as_json: bool) -> None:
         print(json.dumps({"done": True, "aside": aside, **asdict(finding)}))
         return
     print()
-    print(f"DONE: what was damaged is in {aside}; delete it when you need it no more.")
+    print(f"DONE: what was damaged is in {aside}; delete it when you no longer need it.")
     print("Start the node as before. Until it votes again, /ready answers 503 and says what it waits for.")

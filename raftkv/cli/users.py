@@ -67,7 +67,7 @@ def _rule(password: str | bytes) -> bytes:
 
 
 def _nobody(name: str | bytes) -> RaftKVError:
-    return RaftKVError(f"there is no user {os.fsdecode(name)}; raftkv user ls shows who there is")
+    return RaftKVError(f"there is no user {os.fsdecode(name)}; raftkv user ls lists the users")
 
 
 # ------------------------------------------------------------------ the command line
@@ -115,7 +115,7 @@ def _add(
         add_user(connection, name, _new_password(connection, generate=generate), role)
         print(f"{name} is added, as {role}", file=sys.stderr)
         if not endpoint.password and connection.call("ACL", "WHOAMI") == b"default":
-            print("whoever gives no password is still let in; to end that: ACL SETUSER default off", file=sys.stderr)
+            print("clients without a password are still accepted; to stop that: ACL SETUSER default off", file=sys.stderr)
 
 
 @app.command("del")

@@ -82,5 +82,5 @@ class Listening(ABC, Generic[News]):
             self._failure = error
         elif budget.left_s() <= 0:
             deadline_s = self._policy.options.deadline_s
-            self._failure = NoLeaderError(f"no node told of {self._subject} within {deadline_s:g} s: {error}")
+            self._failure = NoLeaderError(f"no node streamed {self._subject} within {deadline_s:g} s: {error}")
         return 0.0 if self._failure or budget.hop() else budget.backoff_s()

@@ -1,6 +1,6 @@
-"""A node that was away while the log was compacted catches up from a snapshot, whole or not at all.
+"""A node that was down while the log was compacted catches up from a snapshot, which is installed atomically.
 
-Failure classes: snapshot/log gap, panic on restart, a snapshot that loses what is not in the keyspace.
+Failure classes: a gap between snapshot and log, a panic on restart, and a snapshot that omits non-keyspace state.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.integration.disks import info
 
 SEGMENT_BYTES = 1024 * 1024
 TINY = {"segment_bytes": SEGMENT_BYTES, "snapshot_log_bytes": "1mb", "log_retain_bytes": 0}
-"""Everything is soon only in snapshots."""
+"""Settings under which the log is compacted almost immediately."""
 VALUE_BYTES = 16 * 1024
 BATCH = 32
 
@@ -30,7 +30,7 @@ def number(cluster: Cluster, place: int, name: str) -> int:
 
 
 def write(cluster: Cluster, place: int, prefix: str, count: int, size: int = VALUE_BYTES) -> dict[bytes, bytes]:
-    """``count`` keys with values that do not compress, BATCH at a time; what was written."""
+    """Write ``count`` keys with incompressible values, BATCH at a time, and return them."""
     written = {f"{prefix}:{one}".encode(): secrets.token_bytes(size) for one in range(count)}
     items = list(written.items())
     with cluster.connect(place) as connection:
@@ -41,7 +41,7 @@ def write(cluster: Cluster, place: int, prefix: str, count: int, size: int = VAL
 
 
 def compact(cluster: Cluster, beyond: int) -> None:
-    """Until no running node has the entries up to ``beyond`` in its log any more: whole segments are given up."""
+    """Write until every running node has compacted its log past ``beyond``. Only whole segments are dropped."""
 
     def gone() -> bool:
         if all(number(cluster, place, "first_index") > beyond for place in cluster.running):
@@ -60,7 +60,7 @@ def read_local(cluster: Cluster, place: int, written: dict[bytes, bytes]) -> Non
             assert connection.ask("GET", key) == value, key
 
 
-def test_a_node_that_was_away_catches_up_from_a_snapshot(make_cluster):
+def test_a_node_that_was_down_catches_up_from_a_snapshot(make_cluster):
     cluster = make_cluster(**TINY)
     leader = cluster.leader()
     away = cluster.follower()
@@ -76,7 +76,7 @@ def test_a_node_that_was_away_catches_up_from_a_snapshot(make_cluster):
     assert number(cluster, away, "snapshot_index") > known, "it was served from the log, not from a snapshot"
     assert int(info(cluster, away)["snapshot_age_seconds"]) >= 0, "its newest snapshot is not from before its start"
     read_local(cluster, away, before | during)
-    # What came by a snapshot must also survive the next start, and be enough to lead with.
+    # State from a snapshot must survive the next restart, and be enough to lead with.
     cluster.kill(0, 1, 2)
     cluster.start_all()
     cluster.wait_ready()
@@ -89,15 +89,15 @@ def incoming(cluster: Cluster, place: int) -> bool:
 
 
 def has_snapshot_beyond(cluster: Cluster, place: int, index: int) -> bool:
-    """Looks at its files: to ask a node that is starting takes longer than it takes to receive."""
+    """Check the node's files, because querying a starting node takes longer than the snapshot transfer."""
     return any(int(path.name.split("-")[0]) > index for path in cluster.members[place].directory.rglob("*.snap"))
 
 
 def part_bytes(cluster: Cluster, place: int) -> int:
-    """Of a snapshot on its way in; 0 without one."""
+    """Return the size of the partially received snapshot, or 0 if there is none."""
     total = 0
     for path in cluster.members[place].directory.rglob("incoming-*"):
-        with contextlib.suppress(FileNotFoundError):  # it was installed in this moment
+        with contextlib.suppress(FileNotFoundError):  # it has just been installed
             total += path.stat().st_size
     return total
 
@@ -119,7 +119,7 @@ def test_killed_in_the_middle_of_receiving(make_cluster):
             assert time.monotonic() < deadline, "no snapshot arrived"
         cluster.kill(away)
         kept.append(part_bytes(cluster, away))
-        # The snapshot that is being sent is replaced twice over: the leader goes on with the file it began with.
+        # Newer snapshots replace the one being sent; the leader must keep sending the file it started with.
         for turn in range(3):
             with cluster.connect(leader) as connection:
                 connection.ask("SET", f"turn{turn}", secrets.token_hex(8))
@@ -130,7 +130,7 @@ def test_killed_in_the_middle_of_receiving(make_cluster):
             break  # it was installed before it was killed
     print(f"\nbytes of the part after each kill: {kept[1:]}")
     assert kept[1], "the node was never killed while it received"
-    assert kept[:-1] == sorted(kept[:-1]), "what one life received, the next goes on with"
+    assert kept[:-1] == sorted(kept[:-1]), "a restarted node resumes the transfer"
     cluster.start(away)
     cluster.wait_ready()
     cluster.wait_converged()
@@ -201,7 +201,7 @@ def test_everything_survives_a_snapshot(make_cluster):
         with cluster.connect(away) as reborn:
             assert look_at_all_types(reborn) == expected
             assert reborn.ask("GET", "gone") is None
-        # Only the reborn node and one that never saw the session's first answer before a snapshot are left to vote.
+        # Make the node that learned of the session only from a snapshot the leader.
         with cluster.connect(cluster.leader()) as current:
             assert current.ask("RAFT.TRANSFER", f"n{away + 1}") == "OK"
         wait_until(lambda: cluster.leader() == away, "the reborn node leads")
@@ -236,10 +236,10 @@ def test_sessions_survive_when_every_node_restarts_from_its_snapshot(make_cluste
 
 
 def test_a_wiped_node_loses_nothing_silently(make_cluster):
-    """Rejoining with an empty disk under the same id is not supported. What must hold: nothing acknowledged is lost.
+    """Rejoining with an empty disk under the same id is unsupported, but must lose no acknowledged write.
 
-    One wiped follower of three: the other two hold everything, and the cluster goes on with all of it. The wiped node
-    either has everything again, or does not answer reads; it never answers from nothing.
+    One follower of three is wiped, and the other two continue with all the data. The wiped node must either recover all
+    the data or refuse reads; it must never serve reads from its empty state.
     """
     cluster = make_cluster(**TINY)
     leader = cluster.leader()
@@ -265,7 +265,7 @@ def test_a_wiped_node_loses_nothing_silently(make_cluster):
 
 
 @pytest.mark.soak
-def test_away_again_and_again_under_load(make_cluster):
+def test_repeated_catch_up_under_load(make_cluster):
     cluster = make_cluster(**TINY)
     for turn in range(20):
         leader = cluster.leader()

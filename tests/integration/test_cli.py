@@ -62,7 +62,7 @@ def test_another_database_and_protocol_3(shared_cluster):
     assert shown == b'1# "databases" => "16"\n'
 
 
-def test_the_load_tool_loads(shared_cluster):
+def test_bench_runs_its_workloads(shared_cluster):
     port = str(shared_cluster.ports[shared_cluster.leader()])
     done = raftkv(
         "bench", "-p", port, "-t", "set,get,incr,lpush,zadd,xadd", "-n", "500", "-c", "5", "-P", "4", "--json"
@@ -74,7 +74,7 @@ def test_the_load_tool_loads(shared_cluster):
     ]
 
 
-def test_the_load_tool_removes_only_its_own_keys_also_after_ctrl_c(shared_cluster, tmp_path):
+def test_bench_removes_only_its_own_keys_even_after_ctrl_c(shared_cluster, tmp_path):
     place = shared_cluster.leader()
     words = ["bench", "--address", shared_cluster.addresses[place], "-c", "2", "-r", "50", "--processes", "2"]
     with shared_cluster.connect(place) as node:
@@ -92,11 +92,11 @@ def test_the_load_tool_removes_only_its_own_keys_also_after_ctrl_c(shared_cluste
 
 
 @pytest.mark.parametrize("names", ["get", "hget", "rpop", "lpush,lpop,rpop"])
-def test_the_load_tool_reads_keys_that_exist(shared_cluster, monkeypatch, names):
+def test_bench_reads_keys_that_exist(shared_cluster, monkeypatch, names):
     replies = []
 
     def replay(plan, processes):
-        """Send what the load's processes would, and keep the replies."""
+        """Send what the benchmark's processes would send, and collect the replies."""
         result = bench.Result()
         for part in bench.split(plan, processes):
             data, count = bench._Load(part).batch()

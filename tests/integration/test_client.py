@@ -1,4 +1,4 @@
-"""Our client against a real cluster: what each method returns, and what it survives."""
+"""raftkv's client against a real cluster: each method's return value, and behaviour under failures."""
 
 from __future__ import annotations
 
@@ -196,7 +196,7 @@ def test_sorted_sets(client):
     assert client.zremrangebylex("x", "[a", "[b") == 2
 
 
-def test_calls_as_they_are_written_for_redis_py(client, shared_cluster):
+def test_redis_py_call_signatures(client, shared_cluster):
     with redis.Redis(port=shared_cluster.ports[0], decode_responses=True) as other:
         for key in ("l1", "l2"):
             client.rpush(key, *"abcdef")
@@ -244,7 +244,7 @@ def test_cluster_and_server(client, shared_cluster):
     assert client.flushall() is True
 
 
-def test_text_is_optional(shared_cluster):
+def test_replies_are_bytes_by_default(shared_cluster):
     with RaftKV(shared_cluster.addresses) as client:
         client.set(b"\xff", b"\x00\r\n")
         assert client.get(b"\xff") == b"\x00\r\n"
@@ -291,7 +291,7 @@ def test_asyncio(shared_cluster):
 
 
 def test_each_acknowledged_increment_happens_once_while_leaders_are_killed(cluster, wait_until):
-    """Four threads count; the leader dies twice and comes back. Nothing is lost, nothing counted twice."""
+    """Four threads increment while the leader is killed and restarted twice. No increment is lost or duplicated."""
     stop = threading.Event()
     acknowledged, unknown, failures = [0] * 4, [0] * 4, []
 
@@ -330,7 +330,7 @@ def test_each_acknowledged_increment_happens_once_while_leaders_are_killed(clust
     cluster.wait_converged()
 
 
-def test_a_leader_that_stands_still_is_left_behind(shared_cluster):
+def test_client_fails_over_from_a_paused_leader(shared_cluster):
     with RaftKV(shared_cluster.addresses, deadline_s=20.0, attempt_timeout_s=0.5) as client:
         assert client.incr("n") == 1
         paused = shared_cluster.leader()
@@ -341,7 +341,7 @@ def test_a_leader_that_stands_still_is_left_behind(shared_cluster):
         assert client.incr("n") == 22
 
 
-def test_a_token_makes_another_client_read_what_was_written(shared_cluster):
+def test_a_token_gives_another_client_read_your_writes(shared_cluster):
     with RaftKV(shared_cluster.addresses) as writer, RaftKV(shared_cluster.addresses, reads="token") as reader:
         for number in range(60):
             writer.set("k", number)
@@ -349,7 +349,7 @@ def test_a_token_makes_another_client_read_what_was_written(shared_cluster):
             assert [reader.get("k") for _ in range(3)] == [b"%d" % number] * 3
 
 
-def test_without_a_majority_a_relaxed_client_still_reads(make_cluster):
+def test_local_reads_work_without_a_majority(make_cluster):
     cluster = make_cluster(request_timeout_ms=500)
     follower = cluster.follower()
     with RaftKV(cluster.addresses, reads="local", deadline_s=5.0) as client:
@@ -361,7 +361,7 @@ def test_without_a_majority_a_relaxed_client_still_reads(make_cluster):
             client.set("k", "w")
 
 
-def test_the_asyncio_client_reads_behind_a_token(shared_cluster):
+def test_asyncio_client_reads_with_a_token(shared_cluster):
     async def use() -> bytes | None:
         async with AsyncRaftKV(shared_cluster.addresses, reads="token") as client:
             await client.set("k", "v")

@@ -1,4 +1,4 @@
-"""Streams and channels through our client."""
+"""Streams and pub/sub through raftkv's client."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_streams_and_groups(shared_cluster):
         assert (client.xgroup_destroy("s", "g"), client.xtrim("s", 0, approximate=False)) == (True, 1)
 
 
-def test_a_subscription_outlasts_silence_and_leaves_a_node_that_hangs(shared_cluster, wait_until):
+def test_subscription_survives_silence_and_leaves_a_frozen_node(shared_cluster, wait_until):
     place = shared_cluster.follower()
     with (
         ThreadPoolExecutor(1) as thread,
@@ -39,8 +39,8 @@ def test_a_subscription_outlasts_silence_and_leaves_a_node_that_hangs(shared_clu
         def pinged():
             return any(b" sub=2 " in line and b"cmd=ping" in line for line in node.ask("CLIENT", "LIST").splitlines())
 
-        wait_until(pinged, "the subscriber asks whether its node lives")
-        messages._silence_s = SILENCE_S_MIN  # a node that hangs holds the next confirmation up for a second
+        wait_until(pinged, "the subscriber pings its node")
+        messages._silence_s = SILENCE_S_MIN  # a frozen node delays the next confirmation by a second
         shared_cluster.pause(place)
         try:
             wait_until(lambda: publisher.publish("b", b"\xff") and heard.done(), "a message by way of another node")

@@ -1,4 +1,4 @@
-"""``raftkv dev`` and the fixed interface that scripts rely on."""
+"""``raftkv dev``, including the ports and files that scripts rely on."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def test_a_second_cluster_on_the_same_ports_is_refused(start: Start):
     assert call(dev.members[0], "PING") == "PONG"
 
 
-def test_a_killed_node_is_reported_and_the_others_go_on(start: Start):
+def test_a_killed_node_is_reported_and_the_rest_keep_running(start: Start):
     dev = start()
     pid = dev.pids()[1]
     os.kill(pid, signal.SIGKILL)
@@ -150,14 +150,14 @@ def test_restart_brings_a_killed_node_back(start: Start, wait_until: Callable[..
     def serves() -> bool:
         try:
             return call(dev.members[2], "GET", "kept") == b"1"
-        except Exception:  # noqa: BLE001 -- whatever it is, the deadline decides
+        except Exception:  # noqa: BLE001 -- any error is retried until the deadline
             return False
 
     wait_until(serves, "the restarted node serves")
     assert dev.stop() == 0
 
 
-def test_nodes_that_cannot_start_are_reported_with_their_words(start: Start):
+def test_nodes_that_cannot_start_are_reported_with_their_error(start: Start):
     dev = start()
     assert dev.stop() == 0
     first, second, _ = dev.members

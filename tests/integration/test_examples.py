@@ -1,4 +1,4 @@
-"""Every example, run as its text says, against a real cluster; twice, because what it leaves must not disturb it."""
+"""Runs every example as documented against a real cluster, twice, to check that leftover keys do not affect it."""
 
 from __future__ import annotations
 

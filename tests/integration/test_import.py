@@ -1,4 +1,4 @@
-"""``raftkv import`` into a real cluster: what a real Redis saved, from files and standard input, and what is refused."""
+"""``raftkv import`` into a real cluster: files saved by a real Redis, standard input, and rejected input."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def run(cluster, *words: str | Path, stdin: bytes | None = None) -> subprocess.C
 
 @pytest.fixture
 def saved(tmp_path: Path) -> tuple[Path, dict]:
-    """A folder with an RDB and append-only files of the same keys; and the keys."""
+    """A folder with an RDB and append-only files of the same keys, and those keys."""
     with running(tmp_path, appendonly="yes") as client:
         fill(client, random_commands(Random(21), NOW_MS))
         client.incr("counter")
@@ -39,7 +39,7 @@ def saved(tmp_path: Path) -> tuple[Path, dict]:
         return tmp_path, contents_of_redis(client)
 
 
-def test_a_cluster_takes_what_redis_saved(shared_cluster, saved):
+def test_cluster_imports_what_redis_saved(shared_cluster, saved):
     folder, theirs = saved
     client = redis.Redis(port=shared_cluster.ports[0])
     done = run(shared_cluster, folder / "appendonlydir", "--json")
@@ -48,14 +48,14 @@ def test_a_cluster_takes_what_redis_saved(shared_cluster, saved):
     assert report["commands"] > 100
     assert report["acknowledged"] >= report["keys"] == len(theirs)
     assert not differences(contents_of_redis(client), theirs)
-    # The log of a node that runs is looked into.
+    # Inspect the log of a running node.
     words = [sys.executable, "-m", "raftkv", "wal", "verify", shared_cluster.members[0].directory / "data", "--json"]
     looked = subprocess.run(words, capture_output=True, timeout=WITHIN_S, check=False)
     assert looked.returncode == 0, looked.stdout
     found = json.loads(looked.stdout)
-    assert found["in_use_by"] in {shared_cluster.pids[0], None}  # None where the kernel does not tell of locks
+    assert found["in_use_by"] in {shared_cluster.pids[0], None}  # None if the kernel does not expose locks
     assert found["last_index"] >= report["acknowledged"] // 512
-    # The keys again, over what is there: replaced, not doubled. An import of commands gives keys, too.
+    # Importing again replaces the keys instead of duplicating them, also from an append-only file.
     for words, stdin in (
         ([folder / "dump.rdb"], None), (["-"], (folder / "dump.rdb").read_bytes()), ([folder / "appendonlydir"], None)
     ):  # fmt: skip
@@ -66,7 +66,7 @@ def test_a_cluster_takes_what_redis_saved(shared_cluster, saved):
     client.close()
 
 
-def test_of_a_damaged_file_nothing_is_sent(shared_cluster, saved):
+def test_nothing_is_sent_from_a_damaged_file(shared_cluster, saved):
     folder, _ = saved
     content = bytearray((folder / "dump.rdb").read_bytes())
     content[-3] ^= 1

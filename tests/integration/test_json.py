@@ -1,4 +1,4 @@
-"""Documents in real clusters: redis-py, our clients, a Redis that follows, kill -9, backups."""
+"""JSON documents in real clusters: redis-py, raftkv's clients, a Redis replica, kill -9 and backups."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_redis_py_works_unchanged(shared_cluster, protocol):
             assert getattr(client.json(), name)(*arguments) == ([result] if wrapped else result), name
 
 
-def test_our_clients_answer_the_same(shared_cluster):
+def test_raftkv_clients_return_the_same_results(shared_cluster):
     results = [result for _, _, result in CALLS]
     with RaftKV(shared_cluster.addresses, decode_responses=True) as db:
         assert [getattr(db.json(), name)(*arguments) for name, arguments, _ in CALLS] == results
@@ -68,7 +68,7 @@ def test_the_calls_of_diskdb_and_volt_and_a_watch(shared_cluster):
 
 
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
-def test_a_plain_redis_follows_with_strings_and_a_file_keeps_documents(shared_cluster, tmp_path, wait_until):
+def test_redis_replica_gets_strings_and_an_rdb_keeps_documents(shared_cluster, tmp_path, wait_until):
     port, file = shared_cluster.ports[0], tmp_path / "saved.rdb"
     with redis.Redis(port=port) as node:
         node.json().set("before", "$", [1])
@@ -83,7 +83,7 @@ def test_a_plain_redis_follows_with_strings_and_a_file_keeps_documents(shared_cl
         assert node.json().mget(["before", "after"], ".") == [[1], [2]]
 
 
-def test_documents_and_indexes_outlive_all_nodes_and_come_back_from_a_backup(make_cluster, tmp_path):
+def test_documents_and_indexes_survive_a_full_restart_and_a_restore(make_cluster, tmp_path):
     def check(addresses):
         with RaftKV(addresses, decode_responses=True) as db:
             assert db.json().find("users", "$.age > 30", limit=3, path=".age") == {

@@ -1,7 +1,7 @@
-"""Members come, go, move and are replaced while twenty clients work.
+"""Members are added, removed, moved and replaced while twenty clients run.
 
-Every change is made as an operator makes it, with ``raftkv cluster``. Failure classes (see chaos/): a write lost with a
-member that left, two leaders over a change, a restart with the members of yesterday, a wiped disk that votes again.
+Every change is made with ``raftkv cluster``, as an operator would make it. Failure classes (see chaos/): a write lost
+with a departed member, two leaders during a change, a restart with a stale configuration, and a wiped node that votes.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from tests.integration.judging import describe, judge
 from tests.ports import free_ports
 
 SMALL_LOG = {"snapshot_entries": 300, "log_retain_bytes": 0, "segment_bytes": "1mb"}
-"""What a node that joins needs is not in the log any more soon: it gets a snapshot."""
+"""Settings under which the log is compacted quickly, so that a joining node needs a snapshot."""
 
 
 # -------------------------------------------------------------------- the operator
 def order(cluster: Any, *words: str, at: int | None = None) -> subprocess.CompletedProcess[str]:
-    """``raftkv cluster ...`` at one node, the first that runs by default."""
+    """Run ``raftkv cluster ...`` against one node, by default the first running one."""
     place = cluster.running[0] if at is None else at
     return FORKS.run("cluster", *words, "-p", str(cluster.ports[place]), "--timeout", "20")
 
@@ -59,7 +59,7 @@ def peers(cluster: Any, place: int) -> str:
 
 
 def add(cluster: Any, place: int) -> None:
-    """A node joins and becomes a voter by itself."""
+    """Add a node and wait until it is promoted to voter."""
     at = cluster.running[0]
     cluster.join(place)
     succeed(cluster, "add", name(cluster, place), peers(cluster, place), "--wait", at=at)
@@ -78,7 +78,7 @@ def wait_halted(cluster: Any, place: int, reason: str) -> None:
 
 
 def http(cluster: Any, place: int, path: str) -> tuple[int, str]:
-    """(status, body) of one of the node's own pages; (0, "") while it does not answer."""
+    """Return (status, body) of one of the node's HTTP routes, or (0, "") if the node is unreachable."""
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{cluster.http_ports[place]}{path}", timeout=10) as answer:
             return answer.status, answer.read().decode()
@@ -89,7 +89,7 @@ def http(cluster: Any, place: int, path: str) -> tuple[int, str]:
 
 
 def wait_settled(cluster: Any) -> None:
-    """Until the leader knows the disk and the address of every member."""
+    """Wait until the leader has registered every member's disk id and address."""
     cluster.wait_until(lambda: all(one["disk"] for one in members(cluster)["members"]), "all disks are registered")
 
 
@@ -106,16 +106,16 @@ def test_a_node_joins_and_votes(make_cluster, load_on, settings):
     succeed(cluster, "add", "n4", peers(cluster, 3), "--wait")
     assert voters(cluster) == {"n1", "n2", "n3", "n4"}
     if settings:
-        assert int(cluster.status(3)["snapshot_index"]) > 0, "it was to get a snapshot"
+        assert int(cluster.status(3)["snapshot_index"]) > 0, "it should have received a snapshot"
     load.wait_acknowledged(500)
     cluster.wait_until(lambda: http(cluster, 3, "/ready")[0] == 200, "the new node is ready")
-    # Four voters: what is acknowledged now is on three of them, the new one among them or not.
+    # With four voters, each acknowledged write is on three nodes, which may or may not include the new one.
     cluster.kill(cluster.follower())
     load.wait_acknowledged(200)
     print("\n" + describe(judge(cluster, load)))
 
 
-def test_a_learner_stays_one_until_it_is_promoted(make_cluster, load_on):
+def test_a_learner_stays_a_learner_until_promoted(make_cluster, load_on):
     cluster = make_cluster(3, 1)
     load = load_on(cluster)
     cluster.join(3)
@@ -178,11 +178,11 @@ def test_a_dead_node_is_replaced(make_cluster, load_on):
     print("\n" + describe(judge(cluster, load)))
 
 
-# ----------------------------------------------------------------- all at one time
+# ----------------------------------------------------------------- combined changes
 @pytest.mark.parametrize(
     "settings", [{}, pytest.param(SMALL_LOG, marks=pytest.mark.soak)], ids=["from the log", "from the snapshot"]
 )
-def test_everything_changes_and_all_start_again_with_their_first_settings(make_cluster, load_on, settings):
+def test_changed_membership_survives_a_restart_with_the_original_settings(make_cluster, load_on, settings):
     cluster = make_cluster(3, 2, **settings)
     load = load_on(cluster)
     add(cluster, 3)
@@ -204,7 +204,7 @@ def test_everything_changes_and_all_start_again_with_their_first_settings(make_c
     places = [place for place in range(5) if name(cluster, place) in before]
     cluster.kill(*cluster.running)
     for place in places:
-        cluster.start(place)  # its --peers still are the three that the cluster began with
+        cluster.start(place)  # its --peers still names the three founding members
     cluster.wait_ready()
     assert voters(cluster) == before
     assert name(cluster, spare) not in before
@@ -227,7 +227,7 @@ def test_a_node_moves_to_another_port(make_cluster, load_on):
     [port] = free_ports(1)
     cluster.members[place] = replace(
         cluster.members[place], peer_port=port
-    )  # founders, and so --peers, have the old one
+    )  # --peers still has the old port
     cluster.words[place] = ["--peer-advertise", f"127.0.0.1:{port}"]
     cluster.start(place)
     cluster.wait_ready()
@@ -240,7 +240,7 @@ def test_a_node_moves_to_another_port(make_cluster, load_on):
     others = [one for one in cluster.running if one != place]
     cluster.kill(*others)
     for one in others:
-        cluster.start(one)  # they knew the old address only, but for their logs
+        cluster.start(one)  # only their logs have the new address
     cluster.wait_ready()
     judge(cluster, load)
 
@@ -292,7 +292,7 @@ def test_a_change_that_leaves_no_quorum_is_refused(make_cluster, load_on):
     judge(cluster, load)
 
 
-def test_of_two_changes_at_once_one_is_refused(make_cluster):
+def test_one_of_two_concurrent_changes_is_refused(make_cluster):
     cluster = make_cluster()
     wait_settled(cluster)
     leader = cluster.leader()
@@ -305,12 +305,12 @@ def test_of_two_changes_at_once_one_is_refused(make_cluster):
         assert str(second.call("RAFT.ADD", "n9", "127.0.0.1:2")).startswith("TRYAGAIN another membership change")
         for place in sorted(cluster.paused):
             cluster.resume(place)
-        first.read()  # done, or unknown when the others woke up too late
+        first.read()  # OK, or UNKNOWN if the followers resumed too late
     cluster.wait_ready()
     assert "n9" not in {one["node"] for one in members(cluster)["members"]}
 
 
-# ------------------------------------------------------------------------ handing over
+# ------------------------------------------------------------------------ leadership transfer
 def test_transfers_lose_no_request(make_cluster, load_on):
     cluster = make_cluster(election_timeout_ms=400, heartbeat_ms=50)
     load = load_on(cluster, pause_s=0.002)
@@ -328,7 +328,7 @@ def test_transfers_lose_no_request(make_cluster, load_on):
 
 # --------------------------------------------------------------------------- clients
 def test_clients_follow_the_members(make_cluster):
-    """Ours, and redis-py's for clusters: in the end none of the nodes that they were given is left."""
+    """raftkv's client and redis-py's cluster client keep working after all their seed nodes are replaced."""
     cluster = make_cluster(3, 3)
     first = redis.cluster.ClusterNode("127.0.0.1", cluster.ports[0])
     with (
@@ -345,7 +345,7 @@ def test_clients_follow_the_members(make_cluster):
             assert own.incr("own") == new - 2
             cluster.wait_until(lambda: _write_everywhere(other), "the cluster client goes on")
         assert own.get("own") == b"3"
-        other.nodes_manager.initialize()  # it asks again by itself only when a command fails, and the leader may have stayed
+        other.nodes_manager.initialize()  # it refreshes only after an error, and the leader may be unchanged
         assert {node.port for node in other.get_nodes()} <= {*cluster.ports[3:], cluster.ports[0]}
     with cluster.connect(3) as connection:
         shards = connection.ask("CLUSTER", "SLOTS")
@@ -353,7 +353,7 @@ def test_clients_follow_the_members(make_cluster):
 
 
 def _write_everywhere(client: Any) -> bool:
-    """Whether keys in slots of all nodes can be written."""
+    """Return whether keys in the slots of all nodes can be written."""
     try:
         return all(client.set(f"key:{number}", number) for number in range(60))
     except redis.exceptions.RedisError:
@@ -361,7 +361,7 @@ def _write_everywhere(client: Any) -> bool:
 
 
 def test_a_wiped_member_that_waits_to_join_says_what_to_do(make_cluster):
-    """Its id is taken by what it was: to add it, as others that wait ask for, would be refused."""
+    """The node's id is still a member, so the usual advice to add it would be refused."""
     cluster = make_cluster()
     wiped = cluster.follower()
     status = cluster.status(wiped)

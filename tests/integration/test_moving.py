@@ -95,7 +95,7 @@ def follow(tmp_path):
 
 
 def caught_up(source, cluster, databases=(0, 0)):
-    """Until a marker key has come and gone, which it does after everything that Redis has now."""
+    """Wait until the cluster has all of Redis's current writes, by replicating a marker key and its deletion."""
     with (
         redis.Redis.from_url(f"redis://{address(source)}/{databases[0]}") as theirs,
         RaftKV(cluster.addresses, db=databases[1], deadline_s=60) as ours,
@@ -156,7 +156,7 @@ def test_every_change_arrives_once_while_leaders_die_and_the_link_breaks(cluster
     assert (source.info()["sync_full"], source.info()["sync_partial_ok"]) == (1, rounds)
 
 
-def test_a_new_copy_and_a_flush_remove_what_was_brought_and_nothing_else(shared_cluster, source, follow):
+def test_full_sync_and_flush_remove_only_imported_keys(shared_cluster, source, follow):
     def check():
         source.incr("checks")
         caught_up(source, shared_cluster)
@@ -196,7 +196,7 @@ def test_a_new_copy_and_a_flush_remove_what_was_brought_and_nothing_else(shared_
         assert [home.ttl(key) > 0 for key in home.scan_iter(count=20_000)] == [True]
 
 
-def test_a_key_that_expired_here_comes_back_if_redis_had_kept_it(shared_cluster, source, follow):
+def test_a_key_that_expired_in_the_cluster_returns_if_redis_kept_it(shared_cluster, source, follow):
     following = follow(shared_cluster, f"redis://{address(source)}", "--database", "17:2")
     following.wait("following")
     do(source, "SET unwanted 1")
@@ -211,10 +211,10 @@ def test_a_key_that_expired_here_comes_back_if_redis_had_kept_it(shared_cluster,
     assert contents(shared_cluster) == {(2, b"session"): ("list", theirs, -1)}
     do(source, "ACL SETUSER default -psync", "CLIENT KILL TYPE replica")
     assert following.process.wait(60) == 1
-    assert "The cluster follows no more" in following.output.read_text()
+    assert "The cluster is no longer following Redis" in following.output.read_text()
 
 
-def test_a_replica_of_redis_is_followed_and_without_it_the_end_is_not_called_complete(
+def test_follows_a_redis_replica_and_reports_an_incomplete_end_without_it(
     shared_cluster, source, follow, tmp_path
 ):
     (tmp_path / "replica").mkdir()
@@ -260,7 +260,7 @@ def test_tls_users_and_refusals(shared_cluster, tmp_path, follow):
         assert not differences(contents(shared_cluster), contents_of_redis(source))
 
 
-def test_a_cluster_that_could_not_keep_the_keys_says_so(make_cluster, source):
+def test_a_cluster_that_cannot_keep_the_keys_is_reported(make_cluster, source):
     cluster = make_cluster(1, eventual="15")
     do(source, "SETRANGE large 3000000 x")
     for policy, database, message in (
@@ -277,7 +277,7 @@ def test_a_cluster_that_could_not_keep_the_keys_says_so(make_cluster, source):
         assert (done.returncode, message in done.stderr) == (1, True), done.stderr
 
 
-def test_one_copy_in_and_out_again_to_a_file_and_a_running_redis(shared_cluster, source, tmp_path):
+def test_import_then_export_to_a_file_and_a_running_redis(shared_cluster, source, tmp_path):
     def run(*words):
         done = FORKS.run(*words, shared_cluster.addresses[shared_cluster.follower()])
         assert done.returncode == 0, done.stderr
@@ -304,7 +304,7 @@ def test_one_copy_in_and_out_again_to_a_file_and_a_running_redis(shared_cluster,
 @pytest.mark.soak
 @pytest.mark.parametrize("program", os.environ.get("REDIS_SERVERS", "redis-server").split())
 def test_random_writes_of_all_kinds_are_followed(make_cluster, follow, tmp_path, program):
-    """REDIS_SERVERS: the programs of other versions of Redis and Valkey."""
+    """REDIS_SERVERS lists the executables of other Redis and Valkey versions to test."""
     cluster, groups = make_cluster(1), (*GROUPS, newer.NEWER_VALUES, newer.NEWER_STREAMS)
     with running(tmp_path, program, repl_diskless_sync_delay="0", stream_node_max_entries="4") as source:
         newer.play(source, groups, range(6))
@@ -316,7 +316,7 @@ def test_random_writes_of_all_kinds_are_followed(make_cluster, follow, tmp_path,
         assert not differences(newer.promised(contents(cluster)), newer.promised(contents_of_redis(source)))
 
 
-def test_the_import_is_no_replica_for_failover_and_wait(shared_cluster, source, follow, tmp_path):
+def test_import_does_not_count_as_a_replica_for_failover_and_wait(shared_cluster, source, follow, tmp_path):
     following = follow(shared_cluster, f"redis://{address(source)}")
     following.wait("following")
     for _ in range(2):  # first at offset 0

@@ -1,4 +1,4 @@
-"""redis-benchmark, unchanged: every test of it, pipelined and in cluster mode, without one error reply."""
+"""Unmodified redis-benchmark runs all its tests, pipelined and in cluster mode, without an error reply."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ TESTS = (
     "lrange_100", "lrange_300", "lrange_500", "lrange_600", "mset",
 )  # fmt: skip
 REPORTED = 20
-"""LPUSH is run once more, to have a list for LRANGE."""
+"""Number of result rows. LPUSH runs one extra time to fill the list for LRANGE."""
 WITHIN_S = 120
 
 
 def _benchmark(port: int, *words: str) -> list[dict[str, str]]:
-    """The rows of its table."""
+    """Run redis-benchmark and return its result rows."""
     done = subprocess.run(
         ["redis-benchmark", "-p", str(port), "--csv", *words],
         capture_output=True,
@@ -65,7 +65,7 @@ class TestEverything:
         assert _errors(shared_cluster) == before
         shared_cluster.wait_converged()
 
-    def test_plain_counts_what_it_did(self, shared_cluster):
+    def test_every_reported_incr_is_applied(self, shared_cluster):
         port = shared_cluster.ports[shared_cluster.leader()]
         before = _errors(shared_cluster)
         assert len(_benchmark(port, "-n", "2000", "-c", "50", "INCR", "counted")) == 1

@@ -20,12 +20,12 @@ pytestmark = pytest.mark.skipif(shutil.which("redis-cli") is None, reason="redis
 
 WITHIN_S = 60
 QUIET_S = 0.3
-"""A terminal that shows nothing new for so long has shown everything."""
+"""A terminal's output is considered complete after this long without new bytes."""
 
 
 @pytest.fixture
 def port(shared_cluster):
-    """Of a follower."""
+    """A follower's client port."""
     return shared_cluster.ports[shared_cluster.follower()]
 
 
@@ -40,7 +40,7 @@ def _cli(port: int, *words: str, stdin: bytes | None = None, code: int = 0) -> s
 
 @contextmanager
 def _running(port: int, *words: str):
-    """redis-cli in the background. What it yields waits until a pattern is in the output."""
+    """Run redis-cli in the background. Yields a function that waits for a pattern in its output."""
     command = ["redis-cli", "-p", str(port), *words]
     output = bytearray()
 
@@ -60,7 +60,7 @@ def _running(port: int, *words: str):
 
 
 class TestOneCommand:
-    def test_answers(self, port):
+    def test_replies(self, port):
         assert _cli(port, "PING") == "PONG\n"
         assert _cli(port, "SET", "k", "v") == "OK\n"
         assert _cli(port, "GET", "k") == "v\n"
@@ -128,7 +128,7 @@ class TestScans:
         assert "Sampled 504 keys in the keyspace" in output
         assert re.search(rf"list found .* has {int(_cli(port, 'MEMORY', 'USAGE', 'list'))} bytes", output), output
 
-    def test_hot_keys_are_refused_as_by_a_redis_that_evicts_nothing(self, port):
+    def test_hotkeys_is_refused_as_on_redis_without_lfu(self, port):
         _cli(port, "SET", "k", "v")
         with _running(port, "--hotkeys") as shown:
             shown("access frequency not tracked")
@@ -184,19 +184,19 @@ class TestListening:
 
 class TestInteractive:
     def test_prompt_with_hints_from_command_docs(self, port):
-        """On a terminal redis-cli asks COMMAND DOCS, and shows the syntax of what is typed."""
+        """On a terminal, redis-cli sends COMMAND DOCS and shows syntax hints while the user types."""
         screen = _on_a_terminal(
             ["redis-cli", "-p", str(port)], [b"SET k ", b"v\r", b"help RAFT.TRANSFER\r", b"GET k\r", b"QUIT\r"]
         )
         assert "value" in screen, "the hint"
         assert "OK" in screen
-        assert "RAFT.TRANSFER [member]" in screen, "only COMMAND DOCS can have told it"
+        assert "RAFT.TRANSFER [member]" in screen, "this can only come from COMMAND DOCS"
         assert "Hand leadership to a voter" in screen
         assert '"v"' in screen
 
 
 def _on_a_terminal(words: list[str], typed: list[bytes]) -> str:
-    """What a program shows on a terminal while ``typed`` is entered, each piece when the screen is quiet."""
+    """Run a program on a terminal, enter each piece of ``typed`` once the output is quiet, and return the output."""
     pid, terminal = pty.fork()
     if pid == 0:
         os.environ["TERM"] = "xterm"

@@ -1,7 +1,7 @@
-"""redis-py, unchanged, in its oldest and its newest version that matter: plain, cluster, Sentinel, locks.
+"""Unmodified redis-py, in its oldest and newest relevant versions: plain client, cluster, Sentinel and locks.
 
-Version 8 is installed beside the tests. Version 5 is put into a directory of the test cache on first use, and imported
-from there under a name of its own; without a package index (and without the cache) its tests are skipped.
+Version 8 is installed with the test dependencies. Version 5 is installed into pytest's cache on first use and imported
+separately. Its tests are skipped if it is not cached and no package index is reachable.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ NAMES = ("redis", "redis.cluster", "redis.sentinel", "redis.lock", "redis.except
 
 
 def _import(path: Path | None) -> SimpleNamespace:
-    """The modules of the redis-py in ``path``, leaving what is imported as ``redis`` alone."""
+    """Import the redis-py in ``path`` and return its modules, without changing the ``redis`` in ``sys.modules``."""
     kept = {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] == "redis"}
     if path is not None:
         sys.path.insert(0, str(path))
@@ -57,7 +57,7 @@ def _install_old(config: pytest.Config) -> Path:
 
 @pytest.fixture(scope="module", params=["old", "new"])
 def library(request):
-    """Modules of one version of redis-py, and that version."""
+    """The modules of one version of redis-py."""
     if request.param == "new":
         found = _import(None)
     else:
@@ -68,14 +68,14 @@ def library(request):
 
 @pytest.fixture(params=[2, 3], ids=["RESP2", "RESP3"])
 def client(request, library, shared_cluster):
-    """Connected to a follower, so that every write is forwarded."""
+    """A client connected to a follower, so that every write is forwarded."""
     port = shared_cluster.ports[shared_cluster.follower()]
     with library.redis.Redis(port=port, protocol=request.param, socket_timeout=30) as made:
         yield made
 
 
 class TestPlain:
-    def test_types_come_back_as_they_went(self, client):
+    def test_all_types_round_trip(self, client):
         key = bytes(range(256))
         assert client.set(key, key[::-1]) is True
         assert client.get(key) == key[::-1]
@@ -131,7 +131,7 @@ class TestPlain:
 
 
 class TestPipelines:
-    def test_of_10_000_mixed_commands_keep_their_order(self, client):
+    def test_10000_mixed_commands_keep_their_order(self, client):
         pipe = client.pipeline(transaction=False)
         expected: list[object] = []
         for number in range(2500):
@@ -176,7 +176,7 @@ class TestTransactions:
                 pipe.execute()
         assert client.get("balance") == b"99"
 
-    def test_of_many_threads_lose_no_update(self, library, shared_cluster):
+    def test_concurrent_threads_lose_no_update(self, library, shared_cluster):
         def add(port: int) -> None:
             with library.redis.Redis(port=port) as client:
                 for _ in range(10):
@@ -208,13 +208,13 @@ class TestCluster:
                 pipe.incr(f"count:{number}")
                 pipe.get(f"key:{number}")
             assert pipe.execute() == [one for number in range(100) for one in (1, b"%d" % number)]
-            # A job over all keys does its work once for each.
+            # A cluster-wide scan returns each key once.
             assert sorted(client.scan_iter("key:*")) == sorted(b"key:%d" % number for number in range(200))
             assert client.dbsize() == len(client.keys("*")) == 300
             assert client.delete(*[f"key:{number}" for number in range(200)]) == 200
 
     @pytest.mark.parametrize("who", ["leader", "follower"])
-    def test_goes_on_without_a_node(self, library, shared_cluster, who):
+    def test_survives_the_loss_of_a_node(self, library, shared_cluster, who):
         cluster = shared_cluster
         victim = cluster.leader() if who == "leader" else cluster.follower()
         nodes = [library.cluster.ClusterNode("127.0.0.1", port) for port in cluster.ports]
@@ -260,7 +260,7 @@ class TestSentinel:
 
 
 class TestLock:
-    def test_is_held_by_one_extended_and_released(self, library, client):
+    def test_acquire_extend_and_release(self, library, client):
         lock = client.lock("lock", timeout=30)
         assert lock.acquire() is True
         assert client.lock("lock", timeout=30).acquire(blocking=False) is False
@@ -276,7 +276,7 @@ class TestLock:
         with pytest.raises(library.exceptions.LockError):
             lock.release()
 
-    def test_that_expired_is_somebody_elses(self, library, client):
+    def test_an_expired_lock_is_no_longer_owned(self, library, client):
         lock = client.lock("lock", timeout=0.05)
         assert lock.acquire() is True
         wait_until(lambda: client.exists("lock") == 0, "it expires")
@@ -287,7 +287,7 @@ class TestLock:
                 use()
         assert other.owned()
 
-    def test_excludes_through_all_nodes(self, library, shared_cluster):
+    def test_mutual_exclusion_across_nodes(self, library, shared_cluster):
         inside: list[int] = []
         most = []
 

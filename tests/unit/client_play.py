@@ -1,4 +1,4 @@
-"""The other side of a client's policy: the test is its clock and its cluster."""
+"""A test driver for the client's policy, which stands in for the clock and the cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Clock:
 
 
 class Play:
-    """Plays the other side of a policy: what is sent, and what comes back."""
+    """Drives a policy with scripted outcomes, and records the commands it sends and the delays it requests."""
 
     def __init__(self, *nodes, **options):
         self.clock = Clock()
@@ -30,7 +30,10 @@ class Play:
         self.waits = []
 
     def run(self, requests, *outcomes, kind="run"):
-        """Feed ``outcomes`` one an exchange (a list is replies, an error a loss); afterwards no more is expected."""
+        """Run ``requests``, feeding one outcome per exchange, and return the replies. All outcomes must be consumed.
+
+        An outcome may be a list of replies, or an exception for a lost connection.
+        """
         flow = self.policy.run(requests)
         waiting = list(outcomes)
         effect = next(flow, None)

@@ -1,4 +1,4 @@
-"""raftkv backup against a node that loses connections: nothing is read twice into the file, nothing is left out."""
+"""``raftkv backup`` against a node that drops connections: the file has no duplicated or missing bytes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PIECE = 300
 
 
 class FakeNode:
-    """Hands out one snapshot in small pieces; each connection breaks after ``lasts`` reads."""
+    """Serves one snapshot in small chunks. Each connection breaks after ``lasts`` reads."""
 
     def __init__(self, directory, lasts):
         store = SnapshotStore(str(directory))
@@ -88,7 +88,7 @@ def run(*words):
     return CliRunner().invoke(app, ["backup", *map(str, words)])
 
 
-def test_broken_connections_are_made_again_and_go_on(node, tmp_path):
+def test_backup_resumes_after_broken_connections(node, tmp_path):
     file = tmp_path / "b.backup"
     done = run("-o", file)
     assert done.exit_code == 0, done.output
@@ -107,7 +107,7 @@ def test_a_pipe_gets_the_same_bytes(node, tmp_path):
     assert node.raw in piped.stdout_bytes
 
 
-def test_a_pipe_is_no_damaged_backup(node, tmp_path):
+def test_a_pipe_is_not_reported_as_a_damaged_backup(node, tmp_path):
     assert run("-o", tmp_path / "b").exit_code == 0
     end, other = os.pipe()
     with os.fdopen(end), os.fdopen(other, "wb") as pipe:
@@ -119,7 +119,7 @@ def test_a_pipe_is_no_damaged_backup(node, tmp_path):
 
 
 @pytest.mark.parametrize(("lasts", "gone", "why"), [(0, False, "broken"), (3, True, "no backup 7 is being read")])
-def test_a_node_that_stays_away_or_let_go_leaves_no_file(node, tmp_path, lasts, gone, why):
+def test_an_unreachable_node_or_a_released_snapshot_leaves_no_file(node, tmp_path, lasts, gone, why):
     node.lasts, node.gone = lasts, gone
     done = run("-o", tmp_path / "b.backup")
     assert done.exit_code == 1
@@ -127,7 +127,7 @@ def test_a_node_that_stays_away_or_let_go_leaves_no_file(node, tmp_path, lasts, 
     assert not list(tmp_path.glob("b.backup*"))
 
 
-def test_who_cannot_be_reached_is_named(tmp_path):
+def test_an_unreachable_node_is_named_in_the_error(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     done = run("-p", port, "-o", tmp_path / "b.backup")
@@ -137,6 +137,6 @@ def test_who_cannot_be_reached_is_named(tmp_path):
 
 
 @pytest.mark.parametrize("words", [[], ["-o", "-", "--json"]])
-def test_what_makes_no_sense_is_refused(node, words):
+def test_invalid_options_are_refused(node, words):
     assert run(*words).exit_code == 2
     assert node.connections == 0

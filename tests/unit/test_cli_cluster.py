@@ -1,4 +1,4 @@
-"""``raftkv cluster``: what it asks, what it tells, and what it makes of a lost answer. The cluster is played."""
+"""``raftkv cluster`` against a fake client: the commands it sends, its output, and its handling of lost replies."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def group(*found: dict[str, Any], **fields: Any) -> dict[str, Any]:
 
 
 class Play:
-    """A client of a cluster that answers with ``looks`` one after the other, and with ``refusal`` to a change."""
+    """A fake client that returns ``views`` in turn as the membership, and raises ``refusal`` for a change."""
 
     def __init__(self, *looks: dict[str, Any] | RaftKVError, refusal: RaftKVError | None = None) -> None:
         self.looks = list(looks)
@@ -67,7 +67,7 @@ class Play:
 
 @pytest.fixture
 def run(monkeypatch):
-    """``run(play, "add", ...)``: the result of the command."""
+    """A function ``run(client, "add", ...)`` that runs a subcommand and returns its result."""
 
     def call(play: Play, *words: str) -> Any:
         monkeypatch.setattr(members, "RaftKV", play)
@@ -83,7 +83,7 @@ LEARNER = member("n4", "learner", lag=1234, promote=1, last_contact_ms=-1, clien
 
 
 class TestStatus:
-    def test_for_people(self, run):
+    def test_text_output(self, run):
         done = run(Play(group(LEARNER, {**LEARNER, "node": "n5", "last_contact_ms": 40}, changing=1)), "status")
         assert done.exit_code == 0
         verdict, _, head, _, *rows = done.stdout.splitlines()
@@ -113,7 +113,7 @@ class TestStatus:
         assert summary(waiting) == "cluster c1, leader none, term 7: 0 voters"
 
     @pytest.mark.parametrize(("voters", "told"), [(1, "1 voter, none"), (2, "2 voters, none"), (5, "5 voters, 2")])
-    def test_strength(self, voters, told):
+    def test_fault_tolerance(self, voters, told):
         found = [member(f"n{number}") for number in range(voters)]
         assert Group(group(members=found)).strength == f"{told} may fail"
 
@@ -122,14 +122,14 @@ class TestStatus:
         [(3, "n0", "3 voters, 1 not connected, none more may fail"), (5, "n0", "5 voters, 1 not connected, 1 more may fail"),
          (3, "", "3 voters, 1 not connected")],
     )  # fmt: skip
-    def test_who_has_failed_already_counts(self, voters, leader, told):
+    def test_failed_voters_reduce_fault_tolerance(self, voters, leader, told):
         found = [member("n0"), member("n1", connected=0), *(member(f"n{number}") for number in range(2, voters))]
         learner = member("n9", "learner", connected=0)
         assert Group(group(members=[*found, learner], leader_id=leader)).strength == told
 
 
 class TestChanges:
-    def test_add_tells_how_to_start_the_node(self, run):
+    def test_add_prints_how_to_start_the_node(self, run):
         play = Play(group(LEARNER))
         done = run(play, "add", "n4", "db4:17382")
         assert play.sent == ["RAFT.ADD n4 db4:17382", "closed"]
@@ -140,7 +140,7 @@ class TestChanges:
         assert "peer_secret" in done.stdout, "it is not on loopback"
 
     @pytest.mark.parametrize("address", ["127.0.0.1:17382", "127.0.0.1:900", "[::1]:17382"])
-    def test_the_node_can_be_started_like_that(self, address):
+    def test_the_printed_start_command_is_valid(self, address):
         words = start_words("n4", address, "c1")[2:]
         flags = {}
         while words:
@@ -150,7 +150,7 @@ class TestChanges:
         settings = load(None, {}, {names.get(flag, flag[2:].replace("-", "_")): value for flag, value in flags.items()})
         assert (settings.peer_advertise, settings.cluster_id, settings.join) == (address, "c1", True)
 
-    def test_words_of_the_others(self, run):
+    def test_commands_sent_by_the_other_subcommands(self, run):
         play = Play(group(LEARNER))
         for words in (["replace", "n2", "n4", "db4:1"], ["add", "n4", "db4:1", "--learner"], ["remove", "n9"], ["promote", "n2"],
                       ["transfer"], ["transfer", "n2"]):  # fmt: skip
@@ -164,7 +164,7 @@ class TestChanges:
         done = run(Play(group(), refusal=RaftKVError("n9 is no member; the members are: n1, n2, n3")), "remove", "n9")
         assert (done.exit_code, done.stderr) == (1, "raftkv cluster: n9 is no member; the members are: n1, n2, n3\n")
 
-    def test_a_lost_answer_is_looked_up(self, run):
+    def test_a_lost_reply_is_resolved_from_the_membership(self, run):
         lost = UnknownOutcomeError("no answer")
         assert run(Play(group(LEARNER), refusal=lost), "add", "n4", "db4:1").exit_code == 0
         done = run(Play(group(), refusal=lost), "add", "n4", "db4:1")
@@ -196,7 +196,7 @@ class TestWaiting:
         assert done.exit_code == 1
         assert "not yet a voter after 0 s (n4 is a learner, 1234 entries behind)" in done.stderr
 
-    def test_goes_on_while_there_is_no_leader(self, monkeypatch):
+    def test_keeps_waiting_while_there_is_no_leader(self, monkeypatch):
         monkeypatch.setattr(members, "POLL_S", 0.0)
         times = iter(range(10))
         play = Play(group({**LEARNER, "lag": -1}), group(member("n4")))
@@ -206,7 +206,7 @@ class TestWaiting:
         admin.wait("n4", within_s=100, tell=told.append, monotonic=lambda: float(next(times)))
         assert told == ["n4: waiting for a leader"]
 
-    def test_one_line_on_a_terminal_and_news_elsewhere(self):
+    def test_progress_updates_in_place_on_a_terminal_and_is_throttled_elsewhere(self):
         now = [0.0]
         for terminal, expected in ((True, 4), (False, 2)):
             out: list[str] = []
@@ -218,10 +218,10 @@ class TestWaiting:
             assert len(out) == expected
         assert out == ["3 behind\n", "1 behind\n"]
 
-    def test_how_far(self):
+    def test_describes_a_learners_lag(self):
         assert describe(LEARNER) == "n4 is a learner, 1234 entries behind"
 
 
-def test_without_a_leader_the_reason_is_told(run):
+def test_without_a_leader_the_reason_is_printed(run):
     done = run(Play(NoLeaderError("not done within 15 s: cannot connect")), "status")
     assert (done.exit_code, done.stderr) == (1, "raftkv cluster: not done within 15 s: cannot connect\n")

@@ -18,7 +18,7 @@ from raftkv.cli.app import app
 TLS = {"--tls", "--cacert", "--cert", "--key", "--insecure"}
 SHARED = {"--address", "--host", "-h", "--port", "-p", "--user", "--pass", "-a", "--timeout", *TLS}
 OTHERS = {"server", "dev", "toxiproxy", "chaos run"}
-"""These listen, or take a list of nodes."""
+"""Subcommands that listen, or that take a list of nodes, and so lack the shared options."""
 ARGUMENTS = {"cli": "get k", "ctl": "get k", "backup": "-o out", "import": "in.rdb"}
 
 

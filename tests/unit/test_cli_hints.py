@@ -52,7 +52,7 @@ def test_hints_shrink_as_arguments_are_typed():
     assert hint_for("") == ""
 
 
-def test_help_describes_one_or_lists_all():
+def test_help_describes_one_command_or_lists_all():
     assert describe(["get"]).startswith("GET key\n")
     assert "sub-commands:" in describe(["client"])
     assert "string: " in describe([])

@@ -1,4 +1,4 @@
-"""raftkv import where there is no cluster."""
+"""``raftkv import`` without a reachable cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftkv.cli import importer
 from raftkv.cli.app import app
 
 
-def test_who_cannot_be_reached_is_named_and_soon(tmp_path, monkeypatch):
+def test_an_unreachable_node_is_reported_quickly(tmp_path, monkeypatch):
     monkeypatch.setattr(importer, "FIRST_S", 0.3)
     file = tmp_path / "commands.aof"
     file.write_bytes(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n")

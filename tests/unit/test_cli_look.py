@@ -1,4 +1,4 @@
-"""``raftkv wal`` and ``raftkv snapshot``: what they say of a node's files, in both forms, and their exit codes."""
+"""``raftkv wal`` and ``raftkv snapshot``: their text and JSON output, and their exit codes."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def spoil(path: Path, at: int) -> None:
 
 
 @pytest.mark.parametrize("where", ["", "log"])
-def test_wal_ls_tells_the_state_of_the_log(data, where):
+def test_wal_ls_shows_the_state_of_the_log(data, where):
     code, shown = run("wal", "ls", data / where)
     assert code == 0
     assert "entries        1 to 10, last term 2" in shown
@@ -135,7 +135,7 @@ def test_wal_dump_explains_every_entry(data):
     assert rows[3]["groups"][0]["count"] == 6
 
 
-def test_nothing_that_a_terminal_obeys_is_printed():
+def test_terminal_escape_sequences_are_never_printed():
     for word in (b"\x1b[2J", b"a\nb", b"\xc2\x9b31m", b""):
         shown = quoted(word_text(word))
         assert shown.isprintable()
@@ -143,13 +143,13 @@ def test_nothing_that_a_terminal_obeys_is_printed():
     assert quoted(word_text("größe:1".encode())) == "größe:1"
 
 
-def test_wal_verify_finds_damage_and_goes_on(data):
+def test_wal_verify_finds_damage_and_continues(data):
     assert run("wal", "verify", data)[0] == 0
     rows = [json.loads(line) for line in run("wal", "dump", data, "--json", "--from", 3, "--to", 3)[1].splitlines()]
     segment = data / "log" / rows[0]["segment"]
     spoil(segment, rows[0]["offset"] + 60)
     code, shown = run("wal", "verify", data)
-    # One round holds all of them, and only the mark of the clean stop vouches for it.
+    # All records are in one write round, which only the clean shutdown marker shows to be complete.
     assert code == 1
     assert f"DAMAGED  {segment} at offset {rows[0]['offset']}: no valid record here" in shown
     assert "8 of them after damage" in shown
@@ -159,7 +159,7 @@ def test_wal_verify_finds_damage_and_goes_on(data):
     assert found["damage"][0]["offset"] == rows[0]["offset"]
 
 
-def test_what_is_no_log_and_no_snapshot_is_said(tmp_path):
+def test_a_directory_without_a_log_or_snapshot_is_reported(tmp_path):
     for command in ("ls", "dump", "verify"):
         code, shown = run("wal", command, tmp_path)
         assert code == 2
@@ -169,7 +169,7 @@ def test_what_is_no_log_and_no_snapshot_is_said(tmp_path):
         assert code == 2
         assert "there is no snapshot" in shown
     code, shown = run("archive", "verify", tmp_path)
-    assert code == 2, "nobody may take a wrong directory for a sound archive"
+    assert code == 2, "a wrong directory must not pass as an intact archive"
     assert "holds no run: it is no archive, or nothing was archived yet" in shown
     code, shown = run("snapshot", "ls", tmp_path / "nowhere")
     assert code == 2
@@ -185,7 +185,7 @@ def test_an_empty_log_is_not_intact(data):
         assert "no segments of a log" in shown
 
 
-def test_a_path_that_the_system_refuses_is_said_in_a_line():
+def test_an_os_error_for_a_path_is_reported_in_one_line():
     long = Path("x" * 300)
     for words in (("wal", "ls"), ("wal", "verify"), ("snapshot", "ls"), ("snapshot", "info"), ("snapshot", "verify"), ("snapshot", "dump"), ("restore", "--data", "new")):  # fmt: skip
         code, shown = run(*words, long)
@@ -220,7 +220,7 @@ def test_snapshot_ls_and_verify(data):
     assert "holds the snapshot of index 8, term 2" in run("snapshot", "ls", data)[1]
 
 
-def test_snapshot_info_counts_what_is_in_it(data):
+def test_snapshot_info_counts_the_contents(data):
     found = json.loads(run("snapshot", "info", data, "--json")[1])
     assert (found["index"], found["term"], found["sessions"], found["expired"]) == (8, 2, 1, 0)
     assert [one["id"] for one in found["members"]["voters"]] == ["n1", "n2"]
@@ -237,7 +237,7 @@ def test_snapshot_info_counts_what_is_in_it(data):
     assert "2023-11-14T22:13:20.010Z" in shown
 
 
-def test_snapshot_dump_gives_the_keys(data):
+def test_snapshot_dump_prints_the_keys(data):
     rows = [json.loads(line) for line in run("snapshot", "dump", data)[1].splitlines()]
     by_key = {row["key"]: row for row in rows}
     assert by_key["user:2"]["expire_at_ms"] == STAMP_MS + 60_000
@@ -250,7 +250,7 @@ def test_snapshot_dump_gives_the_keys(data):
 
 
 def test_a_key_that_expires_while_its_parts_are_sent_is_sent_whole():
-    """With its first part in the cluster and its last part, which carries the expiry, left out, it would stay for ever."""
+    """The last piece carries the expiry, so a key without its last piece would never expire."""
     part = Piece(0, b"k", "list", [b"a"], expire_at_ms=1000, last=False)
     counts = Counts()
     assert counts.take(part, 999)
@@ -263,7 +263,7 @@ def test_a_key_that_expires_while_its_parts_are_sent_is_sent_whole():
     assert counts.take(Piece(0, b"other", "string", [b"a"]), 1000)
 
 
-def test_what_cannot_be_imported_is_said_before_anything_is_sent(tmp_path):
+def test_import_errors_are_reported_before_anything_is_sent(tmp_path):
     (tmp_path / "dump.rdb").write_bytes(b"REDIS0004\xff")
     (tmp_path / "short.rdb").write_bytes(b"REDIS0004\x00")
     (tmp_path / "text").write_bytes(b"hello")

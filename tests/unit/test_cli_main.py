@@ -44,8 +44,8 @@ def test_every_setting_is_a_flag_of_server():
 
 
 @pytest.mark.parametrize("encoding", ["ascii", "iso-8859-1"])
-def test_characters_that_the_terminal_does_not_have_end_nothing(encoding, tmp_path):
-    """A locale that is not UTF-8."""
+def test_unencodable_characters_do_not_crash_the_output(encoding, tmp_path):
+    """The locale is not UTF-8."""
     name = os.fsdecode(b"d\xff\xc3\xa9\xe2\x86\x92")
     code = (
         "import sys; from raftkv.cli import main; main._run = lambda words: print(words[0]); "
@@ -64,9 +64,9 @@ def test_every_workload_is_in_the_help_of_bench():
     assert f"separated by commas: {', '.join(WORKLOADS)}." in shown
 
 
-def test_every_command_has_its_place_in_the_help():
+def test_every_command_is_in_a_help_panel():
     shown = raftkv("--help").stdout
-    assert "─ Commands ─" not in shown  # where those without a title of their own would be
+    assert "─ Commands ─" not in shown  # the default panel, for commands without one
     for title in (RUN, USE, KEEP, RESCUE, PROVE):
         assert f"─ {title} ─" in shown
 
@@ -124,14 +124,14 @@ def test_a_layout_that_does_not_fit_is_refused(count: int, port: int, tmp_path: 
         fixed_layout(count, port, tmp_path)
 
 
-def test_free_ports_differ_and_are_out_of_the_way_of_clients(tmp_path: Path):
+def test_free_ports_are_distinct_and_below_the_ephemeral_range(tmp_path: Path):
     ports = free_ports(50)
     assert len(set(ports)) == 50
     assert all(port in FREE_PORTS for port in ports)
     assert ports_in_use(free_layout(3, tmp_path)) == []
 
 
-def test_how_a_process_ended_in_words():
+def test_describe_exit():
     assert how_it_ended(-9) == "killed by SIGKILL"
     assert how_it_ended(2) == "exit code 2"
 
@@ -145,7 +145,7 @@ def test_the_tail_of_a_log_begins_where_the_process_did(tmp_path: Path):
     assert log_tail(member, since=4, lines=50).startswith("new 0\n")
 
 
-def test_a_path_that_is_no_utf_8_goes_out_as_it_came_in(tmp_path: Path):
+def test_a_non_utf_8_path_is_printed_unchanged(tmp_path: Path):
     path = tmp_path / os.fsdecode(b"dir\xff")
     (path / "00000001").mkdir(parents=True)
     (path / "00000001" / f"{1:020d}-{2:020d}.entries").write_bytes(b"")
@@ -162,13 +162,13 @@ def test_a_path_that_is_no_utf_8_goes_out_as_it_came_in(tmp_path: Path):
     assert os.fsencode(path) in done.stdout
 
 
-def test_cli_fails_when_nobody_listens():
+def test_cli_fails_when_the_connection_is_refused():
     done = raftkv("cli", "-p", "1", "ping")
     assert done.returncode == 1
     assert "Connection refused" in done.stderr
 
 
-def test_an_output_that_cannot_be_written_is_said(tmp_path: Path):
+def test_an_unwritable_output_is_reported(tmp_path: Path):
     Log.open(str(tmp_path / "log"), LogOptions(preallocate=False)).close()
     with Path("/dev/full").open("w", encoding="utf-8") as full:
         words = [sys.executable, "-m", "raftkv", "wal", "dump", str(tmp_path)]

@@ -34,7 +34,7 @@ def test_pretty_is_what_redis_cli_shows_on_a_terminal(value: Value, shown: str):
     assert render(value, "pretty").decode() == shown
 
 
-def test_text_for_people_is_not_quoted():
+def test_human_readable_text_is_not_quoted():
     assert is_text([b"info", b"server"])
     assert is_text([b"cluster", b"NODES"])
     assert not is_text([b"cluster", b"slots"])

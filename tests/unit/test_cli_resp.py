@@ -69,7 +69,7 @@ def test_replies_do_not_depend_on_how_the_bytes_are_cut(data: st.DataObject):
 
 
 @pytest.mark.parametrize("wire", [b"HTTP/1.1 200 OK\r\n", b"$abc\r\n", b"\r\n", b":\r\n"])
-def test_what_is_no_reply_is_an_error(wire: bytes):
+def test_invalid_replies_raise_a_protocol_error(wire: bytes):
     parser = Parser()
     parser.feed(wire)
     with pytest.raises(ProtocolError):

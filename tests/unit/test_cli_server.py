@@ -16,7 +16,7 @@ from raftkv.config_values import YesNo
 
 @pytest.fixture
 def typed(monkeypatch):
-    """What typer makes of the words of ``raftkv server``; None when it refuses or explains."""
+    """A function that parses ``raftkv server`` arguments with typer; None if typer rejects them or shows help."""
 
     def read(words: list[str]) -> dict[str, Any] | None:
         found = []
@@ -51,12 +51,12 @@ def test_every_setting_is_read_as_typer_reads_it(typed):
     ],
     ids=" ".join,
 )  # fmt: skip
-def test_what_is_more_than_settings_is_left_to_typer(words: list[str]):
+def test_arguments_other_than_settings_are_left_to_typer(words: list[str]):
     assert server.plain(words) is None
 
 
-def test_a_node_does_not_carry_the_command_line():
-    """Typer and what it needs take 13 MiB of a process that only serves."""
+def test_a_node_does_not_import_the_cli_libraries():
+    """Typer and its dependencies would cost a serving process 13 MiB."""
     code = (
         "import sys, raftkv.cli.main, raftkv.server.start;"
         "print({'typer', 'click', 'rich', 'pydantic', 'prompt_toolkit', 'chaos'} & set(sys.modules))"

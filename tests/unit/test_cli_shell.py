@@ -1,4 +1,4 @@
-"""The shell, the pipe and the load tool against a tiny RESP server in a thread."""
+"""The shell, the pipe mode and ``raftkv bench`` against a tiny RESP server in a thread."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_replies_are_shown_and_errors_counted(port: int, capsys: pytest.CaptureF
     assert 'line 5: a " is not closed' in capsys.readouterr().err
 
 
-def test_a_lost_connection_is_said_and_the_next_command_connects_again(port: int, capsys: pytest.CaptureFixture[str]):
+def test_a_lost_connection_is_reported_and_the_next_command_reconnects(port: int, capsys: pytest.CaptureFixture[str]):
     shell, out = shell_on(port)
     assert not shell.execute([b"drop"])
     assert shell.execute([b"echo", b"again"])
@@ -101,7 +101,7 @@ def test_a_lost_connection_is_said_and_the_next_command_connects_again(port: int
     assert "closed the connection" in capsys.readouterr().err
 
 
-def test_the_database_and_a_transaction_are_followed(port: int):
+def test_the_database_and_transaction_state_are_tracked(port: int):
     shell, _ = shell_on(port)
     shell.execute([b"select", b"3"])
     shell.execute([b"multi"])
@@ -156,7 +156,7 @@ def test_a_pipe_that_is_cut_off_says_so(port: int, tmp_path: Path):
     assert outcome.problem
 
 
-def test_a_probe_tells_leader_and_silence(port: int, closed: int):
+def test_probe_finds_the_leader_and_unreachable_nodes(port: int, closed: int):
     assert probe.status(("127.0.0.1", port)) == {"role": "leader", "term": "3"}
     assert probe.leader([("127.0.0.1", closed), ("127.0.0.1", port)]) == 1
     assert probe.leader([("127.0.0.1", closed)]) is None
@@ -174,7 +174,7 @@ def plan(port: int, password: str = "", **changes: object) -> bench.Plan:
     return bench.Plan(**(values | changes))
 
 
-def test_the_load_tool_sends_exactly_what_was_asked(port: int):
+def test_bench_sends_exactly_the_requested_commands(port: int):
     result = bench.run_plan(plan(port, password="secret"))
     assert len(result.latencies_us) == 50
     assert not result.errors
@@ -185,7 +185,7 @@ def test_the_load_tool_sends_exactly_what_was_asked(port: int):
     assert json.loads(bench.report([row], "c", as_json=True))["fast_path"] == "c"
 
 
-def test_the_load_tool_counts_errors_by_kind(port: int, monkeypatch: pytest.MonkeyPatch):
+def test_bench_counts_errors_by_kind(port: int, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setitem(bench.WORKLOADS, "err", bench.Workload(lambda *_: ["ERR"]))
     row = bench.summary("err", bench.run_plan(plan(port, workload="err")), 1)
     assert (row["errors"], row["commands"], row["per_second"]) == ({"ERR": 50}, 0, 0)
@@ -193,7 +193,7 @@ def test_the_load_tool_counts_errors_by_kind(port: int, monkeypatch: pytest.Monk
         bench.run_plan(plan(port, password="wrong"))
 
 
-def test_the_load_tool_tells_that_nobody_listens(closed: int, monkeypatch: pytest.MonkeyPatch):
+def test_bench_reports_refused_connections(closed: int, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(bench, "RECONNECTS_MAX", 2)
     monkeypatch.setattr(bench, "RECONNECT_DELAY_S", 0.001)
     result = bench.run_plan(plan(closed, clients=2))
@@ -201,7 +201,7 @@ def test_the_load_tool_tells_that_nobody_listens(closed: int, monkeypatch: pytes
     assert not result.latencies_us
 
 
-def test_work_is_split_without_a_rest():
+def test_work_is_split_without_a_remainder():
     parts = bench.split(plan(1, clients=5, requests=11), 3)
     assert [part.clients for part in parts] == [2, 2, 1]
     assert [part.requests for part in parts] == [4, 4, 3]
@@ -217,7 +217,7 @@ def test_percentiles_are_by_nearest_rank():
     assert bench.percentile_ms([], 50) == 0
 
 
-def test_nonsense_is_refused_before_any_load():
+def test_invalid_bench_options_are_refused_before_any_load():
     for changes, names, processes in (({}, ["nope"], 1), ({"clients": 0}, ["set"], 1), ({}, [], 1), ({}, ["set"], 9)):
         with pytest.raises(ConfigError):
             bench.check(plan(1, **changes), names, processes)

@@ -1,4 +1,4 @@
-"""How the words of a call are read: several commands, the verbs of ``ctl``, whom to ask."""
+"""Command-line argument parsing: chained commands, the verbs of ``ctl``, and the node's address."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ NAMES = st.sampled_from(sorted(several.ARGUMENTS))
 
 
 @given(st.lists(st.tuples(NAMES, NAMES | st.text(), NAMES | st.text()), min_size=1))
-def test_commands_are_found_again_whatever_their_arguments_look_like(drawn):
+def test_chained_commands_round_trip_whatever_their_arguments(drawn):
     commands = [list(one[: 1 + several.ARGUMENTS[one[0]]]) for one in drawn]
     assert several.split([word for one in commands for word in one]) == commands
 
 
 @pytest.mark.parametrize("line", ["set k v get", "SET k v GET NX", "set k v get ex 5", "ping ping", "exists a get b"])
-def test_what_is_valid_as_one_command_is_one(line):
+def test_a_valid_single_command_is_not_split(line):
     assert several.is_one(line.split())
 
 
@@ -46,7 +46,7 @@ def test_the_database_of_a_verb(line, arguments, database):
 @pytest.mark.parametrize(
     "line", ["put k", "del a b c", "mdel --db 1 a", "mdel a --db", "mdel --db 1", "stats 1", "putt"]
 )
-def test_wrong_words_are_answered_with_the_right_ones(line):
+def test_invalid_arguments_get_a_usage_message(line):
     with pytest.raises(ConfigError, match=r"usage: raftkv ctl|did you mean put\?"):
         verbs.read(line.split(), "0")
 

@@ -1,4 +1,4 @@
-"""The words that each method sends, and that the three forms of the methods agree."""
+"""The command that each client method sends, and the consistency of the blocking, asyncio and pipeline methods."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class Recorder(Commands[bytes]):
 )  # fmt: skip
 def test_words(call, sent):
     recorder = Recorder()
-    with contextlib.suppress(TypeError):  # from the shape of a reply that was not given
+    with contextlib.suppress(TypeError):  # from converting the missing reply
         call(recorder)
     assert recorder.sent == sent
 
@@ -112,7 +112,7 @@ def test_words(call, sent):
         (lambda c: c.zdiff(["a", "b"]), "ZDIFF 2 a b"),
     ],
 )
-def test_calls_as_they_are_written_for_redis_py(call, sent):
+def test_redis_py_call_signatures(call, sent):
     test_words(call, sent)
 
 
@@ -147,13 +147,13 @@ def test_a_field_without_a_value_is_refused():
         (lambda c: c.cluster_members(), {b"members": [{b"node": b"1"}]}, {"members": [{"node": "1"}]}),
     ],
 )
-def test_shapes(call, reply, value):
+def test_reply_conversion(call, reply, value):
     result = call(Recorder(reply))
     assert result == value
     assert type(result) is type(value)
 
 
-def test_errors_are_not_shaped():
+def test_errors_are_not_converted():
     error = ResponseError("ERR no")
     assert Recorder(error).smembers("k") is error
 
@@ -198,27 +198,27 @@ def test_every_command_of_a_method_has_a_kind():
         """.split()
     )
     names += [name for name in kinds.WRITES if name.startswith(b"JSON.")]  # in json(): tests/integration/test_json.py
-    assert kinds.WRITES - set(names) == of_others, "which are for the scripts, or the habits, of other clients"
+    assert kinds.WRITES - set(names) == of_others, "these writes have no client method"
 
 
 @pytest.mark.parametrize(
     "words", [("SELECT", 1), ("MULTI",), ("watch", "k"), ("CLIENT", "REPLY", "OFF"), ("RAFT.SESSION", "OPEN")]
 )
-def test_commands_of_one_connection_are_refused(words):
+def test_connection_state_commands_are_refused(words):
     with pytest.raises(CommandError, match="belongs to one connection"):
         kind_of(to_words(words))
     assert kind_of([b"CLIENT", b"LIST"]) is Kind.OTHER
 
 
 @pytest.mark.parametrize("word", [None, True, [1], {}, object()])
-def test_words_without_an_obvious_form_are_refused(word):
+def test_arguments_without_an_obvious_encoding_are_refused(word):
     with pytest.raises(CommandError, match="convert it first"):
         to_bytes(word)
     with pytest.raises(CommandError, match="needs a name"):
         to_words([])
 
 
-def test_words_of_every_form():
+def test_arguments_of_every_type():
     assert to_words([b"a", "\u00e9", 1, -2.5, bytearray(b"b"), memoryview(b"c")]) == [
         b"a",
         "\u00e9".encode(),
@@ -229,12 +229,12 @@ def test_words_of_every_form():
     ]
 
 
-def test_decoding_goes_all_the_way_down():
+def test_decoding_is_recursive():
     error = ResponseError("ERR no")
     assert decoded([b"a", {b"k": [b"v", 1, None, error]}]) == ["a", {"k": ["v", 1, None, error]}]
 
 
-def test_a_batch_is_one_request_a_command_or_one_for_all():
+def test_a_batch_is_one_request_per_command_or_one_transaction():
     for transaction, kinds_ in [(False, [Kind.WRITE, Kind.READ]), (True, [Kind.WRITE])]:
         batch = Batch(transaction=transaction, decode=True)
         batch.add(["SET", "a", 1], lambda reply: reply == "OK")
@@ -248,7 +248,7 @@ def test_a_batch_is_one_request_a_command_or_one_for_all():
         assert batch.requests() == []
 
 
-def test_a_batch_raises_the_first_error_or_hands_all_out():
+def test_a_batch_raises_the_first_error_or_returns_all():
     error = ResponseError("WRONGTYPE no")
     for raise_on_error in (True, False):
         batch = Batch(transaction=False, decode=False)
@@ -299,7 +299,7 @@ def test_a_grant_that_comes_too_late_goes_to_the_next():
     assert woken == ["late", "other", "after"]
 
 
-def test_draining_wakes_all_that_wait():
+def test_draining_wakes_all_waiters():
     slots, woken = Slots(1), []
     slots.enter("a", woken.clear)
     turn = slots.enter("a", lambda: woken.append("closed"))

@@ -1,4 +1,4 @@
-"""Both clients over real sockets against a scripted cluster: redirects, deaths, deadlines, bounds."""
+"""Both clients over real sockets against a scripted cluster: redirects, node failures, deadlines and pool limits."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from raftkv.protocol.parser import RequestParser
 from raftkv.protocol.replies import OK
 
 DROP = object()
-"""A command that is answered with this ends its connection."""
+"""A reply value that makes the node close the connection instead of replying."""
 
 
 class Store:
-    """What the nodes share: data, sessions, who leads."""
+    """The state that the fake nodes share: data, key versions and sessions."""
 
     def __init__(self):
         self.data = {}
@@ -63,7 +63,7 @@ class FakeNode:
         self.accepted = 0
         self.open_max = 0
         self.hook = None
-        """Called with each command before it is answered; what it returns, if anything, is the answer."""
+        """A hook called with each command. Its result, unless None, replaces the reply."""
 
     async def start(self, port=0):
         self.server = await asyncio.start_server(self.serve, "127.0.0.1", port)
@@ -196,7 +196,7 @@ def cluster():
 
 
 class BlockingForm:
-    """The blocking client, called as the asyncio one is, so that one test does for both."""
+    """Adapts the blocking client to the asyncio interface, so that each test covers both clients."""
 
     def __init__(self, nodes, **options):
         self.client = RaftKV(nodes, **options)
@@ -209,7 +209,7 @@ class BlockingForm:
 
 
 class Awaitable:
-    """Wraps an object so that every method but those that only build something runs in a thread and is awaited."""
+    """Makes an object's I/O methods awaitable by running them in a thread. Builder methods stay synchronous."""
 
     def __init__(self, inner):
         self.inner = inner
@@ -301,7 +301,7 @@ def test_a_leader_that_dies_in_the_middle_of_a_pipeline_applies_each_write_once(
             return None
         first = cluster.nodes[0]
         first.hook = None
-        first.execute(argv, {"queue": None, "watches": {}})  # applied, and the answer is lost with the node
+        first.execute(argv, {"queue": None, "watches": {}})  # applied, but the reply is lost with the node
         cluster.leader = cluster.nodes[1]
         first.kill()
         return DROP
@@ -319,7 +319,7 @@ def test_a_leader_that_dies_in_the_middle_of_a_pipeline_applies_each_write_once(
     assert cluster.store.data == {b"n": b"30"}
 
 
-def test_a_lost_answer_of_a_transaction_is_asked_for_again(cluster, form):
+def test_a_transaction_is_retried_after_a_lost_reply(cluster, form):
     def lose_the_answer(argv):
         if argv[-1] != b"EXEC":
             return None
@@ -340,7 +340,7 @@ def test_a_lost_answer_of_a_transaction_is_asked_for_again(cluster, form):
     assert cluster.store.data == {b"n": b"1", b"k": b"v"}
 
 
-def test_what_is_no_write_of_a_session_is_unknown_when_its_answer_is_lost(cluster, form):
+def test_a_lost_reply_outside_a_session_is_an_unknown_outcome(cluster, form):
     cluster.nodes[0].hook = lambda argv: DROP if argv[0] == b"CONFIG" else None
 
     async def scenario():
@@ -352,7 +352,7 @@ def test_what_is_no_write_of_a_session_is_unknown_when_its_answer_is_lost(cluste
     run(scenario())
 
 
-def test_the_deadline_ends_it_and_says_whether_it_may_have_happened(cluster, form):
+def test_the_deadline_error_says_whether_the_operation_may_have_happened(cluster, form):
     def silence(argv):
         return asyncio.sleep(30) if argv[5:6] == [b"INCR"] else None
 
@@ -373,7 +373,7 @@ def test_the_deadline_ends_it_and_says_whether_it_may_have_happened(cluster, for
     run(scenario())
 
 
-def test_nobody_there(form):
+def test_no_node_is_reachable(form):
     async def scenario():
         async with form(["127.0.0.1:1"], deadline_s=0.3) as client:
             with pytest.raises(NoLeaderError, match=r"within 0\.3 s.*cannot connect to 127\.0\.0\.1:1"):
@@ -382,7 +382,7 @@ def test_nobody_there(form):
     run(scenario())
 
 
-def test_a_wrong_password_is_said_at_once(cluster, form):
+def test_a_wrong_password_fails_immediately(cluster, form):
     cluster.password = b"right"
 
     async def scenario():
@@ -421,7 +421,7 @@ def test_connections_are_used_again_and_replaced_when_the_server_closed_them(clu
                 await client.ping()
             assert cluster.nodes[0].accepted == 1
             cluster.call(lambda: [writer.close() for writer in cluster.nodes[0].writers])
-            await asyncio.sleep(0.05)  # the end of file has to reach the client's socket before it is looked at
+            await asyncio.sleep(0.05)  # let the end of file reach the client's socket
             await client.config_set("a", "1")  # would be of unknown outcome on the dead connection
             assert cluster.nodes[0].accepted == 2
 
@@ -461,7 +461,7 @@ def test_a_watched_transaction_commits_or_says_that_the_key_changed(cluster, for
     run(scenario())
 
 
-def test_a_watched_transaction_whose_answer_is_lost_is_unknown(cluster, form):
+def test_a_watched_transaction_whose_reply_is_lost_is_unknown(cluster, form):
     cluster.nodes[0].hook = lambda argv: DROP if argv[0] in {b"EXEC", b"GET"} else None
 
     async def scenario():
@@ -486,7 +486,7 @@ def test_transaction_is_tried_again_until_no_key_changed_in_between(cluster):
         def add(transaction):
             value = int(transaction.get("k"))
             if value < 3:
-                client.set("k", value + 1)  # somebody else was faster
+                client.set("k", value + 1)  # a concurrent write
             return transaction.multi().set("k", value + 10).execute()
 
         assert client.transaction(add, "k") == [True]
@@ -522,7 +522,7 @@ def test_threads_share_a_client_and_its_session(cluster):
     assert cluster.nodes[0].open_max <= 4
 
 
-def test_nobody_starves_for_a_connection(cluster):
+def test_no_caller_starves_for_a_connection(cluster):
     async def scenario():
         async with AsyncRaftKV(cluster.addresses, max_connections=2) as client:
             done = [0] * 6

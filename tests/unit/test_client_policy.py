@@ -1,4 +1,4 @@
-"""The client's decisions, with the test as clock and cluster."""
+"""The client's retry and routing policy, with the test standing in for the clock and the cluster."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SILENT = NoAnswerError("slow")
 DOWN = ResponseError("CLUSTERDOWN no leader")
 
 
-def test_a_write_opens_a_session_and_numbers_itself():
+def test_a_write_opens_a_session_and_gets_a_sequence_number():
     play = Play()
     assert play.run([write()], [SESSION], [1]) == [1]
     assert play.run([write()], [2]) == [2]
@@ -39,27 +39,27 @@ def test_a_write_opens_a_session_and_numbers_itself():
     ]
 
 
-def test_a_read_needs_no_session_and_is_repeated_on_another_node():
+def test_a_read_needs_no_session_and_is_retried_on_another_node():
     play = Play()
     assert play.run([read()], SILENT, [b"v"]) == [b"v"]
     assert play.sent == [("a:1", ["GET k"]), ("b:2", ["GET k"])]
 
 
-def test_a_lost_write_is_repeated_under_its_number():
+def test_a_lost_write_is_retried_with_its_sequence_number():
     play = Play()
     assert play.run([write()], [SESSION], SILENT, SILENT, [1]) == [1]
     assert {sent[0] for _, sent in play.sent[1:]} == {f"RAFT.SESSION RUN {SESSION.decode()} 1 0 INCR n"}
     assert len({address for address, _ in play.sent[1:]}) == 3
 
 
-def test_anything_else_that_is_lost_is_unknown_but_what_was_not_sent_is_repeated():
+def test_other_commands_are_unknown_when_lost_and_retried_when_unsent():
     play = Play()
     [reply] = play.run([other()], Outcome((), LOST, sent=False), Outcome((), BusyError("pool"), sent=False), LOST)
     assert isinstance(reply, UnknownOutcomeError)
     assert not reply.definite
 
 
-def test_a_broken_connection_is_made_again_to_the_same_node_first():
+def test_a_broken_connection_is_reopened_to_the_same_node_first():
     play = Play()
     play.policy.nodes.leader = "c:3"
     assert play.run([read()], LOST, [b"v"]) == [b"v"]
@@ -84,7 +84,7 @@ def test_the_successor_of_a_leader_that_stops_is_found_without_a_pause():
     refused = Outcome((), LOST, sent=False)
 
     def follower_knows(flow):
-        """The greeting of b:2 says that c:3 leads."""
+        """Feed a handshake in which b:2 names c:3 as the leader."""
         play.policy.greeted("b:2", told("b:2", "c:3", leader="c:3"))
         return flow.send(Outcome((), NoLeaderError("b:2 does not lead"), sent=False))
 
@@ -97,7 +97,7 @@ def test_the_successor_of_a_leader_that_stops_is_found_without_a_pause():
     assert request.reply == b"v"
 
 
-def test_when_no_node_is_there_pauses_begin_after_each_was_tried():
+def test_backoff_starts_after_every_node_was_tried():
     play = Play()
     refused = Outcome((), LOST, sent=False)
     play.run([read()], *[refused] * 8, [b"v"])
@@ -125,7 +125,7 @@ def test_redirects_in_a_circle_are_slowed_down_and_end_at_the_deadline():
 
 
 @pytest.mark.parametrize("code", ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "MASTERDOWN", "READONLY"])
-def test_refusals_are_repeated_with_growing_pauses(code):
+def test_refusals_are_retried_with_growing_backoff(code):
     play = Play(deadline_s=60)
     refusals = [[ResponseError(f"{code} x")]] * 9
     assert play.run([other()], *refusals, [b"OK"]) == [b"OK"]
@@ -164,7 +164,7 @@ def test_the_servers_unknown_outcome_is_resolved_by_the_session():
     assert isinstance(reply, UnknownOutcomeError)
 
 
-def test_that_a_repetition_finds_a_full_disk_says_nothing_of_the_attempt_before():
+def test_a_full_disk_on_a_retry_leaves_the_earlier_attempt_unknown():
     full = ResponseError("NOSPACE the disk of n1 is full")
     aborted = ResponseError("EXECABORT Transaction discarded because of: NOSPACE the disk of n1 is full")
     play = Play(deadline_s=1.0)
@@ -178,7 +178,7 @@ NOT_LET_IN = [AuthError("no", code="WRONGPASS"), ResponseError("ERR max number o
 
 
 @pytest.mark.parametrize("refused", [[ResponseError("NOPERM")], *(Outcome((), one, sent=False) for one in NOT_LET_IN)])
-def test_that_a_repetition_is_not_let_in_says_nothing_of_the_attempt_before(refused):
+def test_a_rejected_connection_on_a_retry_leaves_the_earlier_attempt_unknown(refused):
     [reply] = Play().run([write()], [SESSION], LOST, refused)
     assert isinstance(reply, UnknownOutcomeError)
 
@@ -260,7 +260,7 @@ def test_one_operation_opens_the_session_and_the_others_wait_for_it():
     assert (one.reply, two.reply) == (1, 2)
 
 
-def test_an_opening_that_is_given_up_leaves_the_way_free():
+def test_an_abandoned_session_open_does_not_block_others():
     play = Play()
     flow = play.policy.run([write()])
     next(flow)
@@ -268,7 +268,7 @@ def test_an_opening_that_is_given_up_leaves_the_way_free():
     assert play.run([write()], [SESSION], [1]) == [1]
 
 
-def test_an_abandoned_write_holds_nothing_back():
+def test_an_abandoned_write_releases_its_sequence_number():
     play = Play()
     flow = play.policy.run([write()])
     next(flow)
@@ -278,7 +278,7 @@ def test_an_abandoned_write_holds_nothing_back():
     assert play.sent[-1][1] == [f"RAFT.SESSION RUN {SESSION.decode()} 2 1 INCR n"]
 
 
-def test_greeting_finds_the_leader_and_refuses_to_go_on_without_access():
+def test_handshake_finds_the_leader_and_raises_on_errors():
     play = Play(password="secret", client_name="me", db=3)
     payload, count = play.policy.hello()
     assert count == 3
@@ -299,7 +299,7 @@ def test_greeting_finds_the_leader_and_refuses_to_go_on_without_access():
         play.policy.greeted("a:1", [{}, ResponseError("ERR DB index is out of range"), {}])
 
 
-def test_without_access_nothing_is_repeated():
+def test_auth_errors_are_not_retried():
     play = Play()
     replies = play.run([read(), other()], Outcome((), AuthError("no", code="WRONGPASS"), sent=False))
     assert [type(reply) for reply in replies] == [AuthError, AuthError]
@@ -308,7 +308,7 @@ def test_without_access_nothing_is_repeated():
     assert reply.code == "NOPERM"
 
 
-def test_who_leads_is_asked_anew_from_time_to_time():
+def test_the_leader_is_rechecked_periodically():
     play = Play()
     play.policy.greeted("a:1", [{}, b"OK", {b"role": b"leader"}])
     play.run([read()], [b"v"])
@@ -336,7 +336,7 @@ def test_new_members_are_learnt_and_removed_ones_forgotten():
     assert {address for address, _ in play.sent} == {"a:1", "b:2", "c:3", "e:5"}, "those given at the start stay"
 
 
-def test_the_members_of_one_that_knows_no_leader_are_not_believed():
+def test_members_from_a_node_without_a_leader_are_ignored():
     play = Play()
     play.policy.greeted("a:1", told("a:1", "d:4", leader="a:1"))
     play.policy.greeted("x:9", told("x:9", "y:9", leader=""))
@@ -346,7 +346,7 @@ def test_the_members_of_one_that_knows_no_leader_are_not_believed():
     assert "y:9" not in {address for address, _ in play.sent}
 
 
-def test_removed_nodes_that_are_still_there_tell_of_those_that_came_later():
+def test_removed_nodes_still_reveal_newer_members():
     play = Play()
     for gone, successor in (("a:1", "d:4"), ("b:2", "d:4"), ("c:3", "e:5")):
         with pytest.raises(NodeStoppedError):
@@ -355,7 +355,7 @@ def test_removed_nodes_that_are_still_there_tell_of_those_that_came_later():
     assert {address for address, _ in play.sent} == {"d:4", "e:5"}
 
 
-def test_a_node_that_has_stopped_is_left():
+def test_a_halted_node_is_avoided():
     play = Play()
     stopped = [{}, b"OK", {b"role": b"follower", b"leader": b"", b"halted": b"it was removed"}]
     with pytest.raises(NodeStoppedError, match="a:1 has stopped: it was removed"):
@@ -425,9 +425,9 @@ def test_exec_says_what_happened():
     assert isinstance(reply, NoLeaderError), "nothing was done, and another node may serve"
 
 
-# -------------------------------------------------------------------- exactly once, whatever happens on the way
+# -------------------------------------------------------------------- exactly once under arbitrary faults
 class Counter:
-    """A cluster with sessions: INCR only, faults as told."""
+    """A model cluster with sessions that supports only INCR and injects the given faults."""
 
     def __init__(self):
         self.value = 0
@@ -510,7 +510,7 @@ def test_relaxed_reads_go_to_the_nodes_in_turn_and_writes_to_the_leader():
 
 
 @pytest.mark.parametrize(("reads", "said"), [("local", b"local"), ("bounded 500", b"bounded")])
-def test_a_connection_is_told_the_mode_and_followers_are_used(reads, said):
+def test_handshake_sets_the_read_mode_and_followers_are_used(reads, said):
     play = Play(reads=reads)
     payload, count = play.policy.hello()
     assert said in payload
@@ -520,7 +520,7 @@ def test_a_connection_is_told_the_mode_and_followers_are_used(reads, said):
     assert not Play().policy.greeted("a:1", [{}, "OK", status])
 
 
-def test_reads_say_the_newest_token_and_its_reply_is_nobodys():
+def test_reads_send_the_newest_token_and_discard_its_reply():
     play = Play(reads="token")
     assert b"READ" not in play.policy.hello()[0]
     play.policy.read_after(7)

@@ -1,4 +1,4 @@
-"""Following a Redis, without one: any stream, however cut and however late, to a cluster that loses answers."""
+"""Live import without a real Redis: arbitrarily split and delayed streams, into a cluster that loses replies."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ LINES = [
 
 
 class Unreliable(Target):
-    """Its cluster is a keyspace, and the next transaction has the ``fate`` that a test chooses."""
+    """A target backed by a local keyspace. ``fate`` selects the fault that the next transaction suffers."""
 
     def __init__(self):
         client = Mock(execute=Mock(side_effect=[ResponseError("ERR no database is eventual")] * 16 + [b"maxmemory:0"]))
@@ -72,7 +72,7 @@ class Unreliable(Target):
 @example([([(0, "INCR a"), (0, "PEXPIREAT a 1500")], ""), ([(0, "PERSIST a")], "late")], {0: 1})
 @example([([(0, "INCR a")], ""), ([(0, "INCR a")], "unanswered"), ([(0, "INCR a")], "lost")], {0: 1})
 @example([([(0, "INCR a"), (0, "DEL a ours"), (1, "INCR a"), (1, "COPY a a DB 0 REPLACE")], "")], {0: 1})
-def test_after_each_batch_the_cluster_has_what_redis_has_and_its_own(batches, databases):
+def test_after_each_batch_the_cluster_has_the_redis_keys_and_its_own(batches, databases):
     theirs, mirror, target = Loaded(1000), Mirror(databases, 1000), Unreliable()
     target.keyspace[1].set(b"ours", b"kept")
     for lines, target.fate in batches:
@@ -81,7 +81,7 @@ def test_after_each_batch_the_cluster_has_what_redis_has_and_its_own(batches, da
             try:
                 theirs.run(database, line.encode().split(), 1000)
             except CommandError:
-                continue  # Redis passes on only what has worked
+                continue  # Redis replicates only successful commands
             mirror.run(database, line.encode().split(), 1000, batch)
         target.deliver(mirror, batch)
         ledger = target.keyspace[target.home].get(target.ledger) or ()
@@ -108,7 +108,7 @@ def test_a_key_moves_between_masters_in_any_order_of_their_streams(source, delet
     assert (dict(target.keyspace[0].items()), union.duplicates) == ({b"k": b"6", b"other": b"6"}, set())
 
 
-def test_a_change_to_a_large_key_goes_as_the_command_and_expiry_is_no_write():
+def test_a_change_to_a_large_key_is_sent_as_the_command_and_expiry_is_not_a_write():
     mirror, batch = Mirror(None, 1000), Batch(1100)
     mirror.run(0, [b"RPUSH", b"l", *[b"x"] * 1000], 1000, Batch(0))
     mirror.run(0, [b"RESTORE", b"old", b"900", rdb.payload(b"x"), b"ABSTTL"], 1000, Batch(0))
@@ -118,7 +118,7 @@ def test_a_change_to_a_large_key_goes_as_the_command_and_expiry_is_no_write():
     assert (batch.steps, batch.whole, batch.writes) == ([(0, [b"LPOP", b"l"])], {(0, b"old")}, 1)
 
 
-def test_what_raftkv_has_not_is_named():
+def test_unsupported_features_are_named():
     (rounding,) = Mirror(None, 0).run(0, b"JSON.SET k $ [0.1] FPHA FP16".split(), 0, Batch(0))
     assert "FPHA" in rounding.kind
     with pytest.raises(RaftKVError, match="whole slots"):
@@ -129,7 +129,7 @@ def test_what_raftkv_has_not_is_named():
         Mirror(None, 0).run(17, [b"INCR", b"n"], 0, Batch(0))
 
 
-def test_a_stream_that_breaks_at_any_byte_goes_on_with_each_command_once():
+def test_a_stream_broken_at_any_byte_resumes_with_each_command_once():
     lines = b"SELECT 3,INCR a,PING,MULTI,INCR b,SELECT 4,INCR c,EXEC,PUBLISH x y,INCR d"
     data = encode_commands([one.split() for one in lines.split(b",")])
     for cut in range(len(data)):
@@ -143,7 +143,7 @@ def test_a_stream_that_breaks_at_any_byte_goes_on_with_each_command_once():
 
 
 @given(st.binary(), st.booleans(), st.sets(st.integers(1, 150)))
-def test_a_copy_is_taken_out_of_its_frame_however_it_arrives(content, sized, cuts):
+def test_an_rdb_is_unframed_however_it_is_split(content, sized, cuts):
     mark = b"0123456789abcdefghijklmnopqrstuvwxyzABCD"
     frame = b"$%d\r\n%b" % (len(content), content) if sized else b"$EOF:%b\r\n%b%b" % (mark, content, mark)
     data = b"\n+FULLRESYNC\r\n\n\n" + frame + b"stream"
@@ -154,7 +154,7 @@ def test_a_copy_is_taken_out_of_its_frame_however_it_arrives(content, sized, cut
     assert inflow.rest + b"".join(parts) == b"stream"
 
 
-def test_it_is_safe_only_when_redis_is_quiet_and_says_that_nothing_is_missing():
+def test_switchover_is_safe_only_when_redis_is_idle_and_caught_up():
     lag = Lag(0, 100)
     lag.mark(5, 160)
     lag.committed(9, 100, wrote=False)

@@ -1,7 +1,7 @@
-"""Programs written for redis-py call our client unchanged: for each call both send the same command.
+"""Programs written for redis-py can call raftkv's client unchanged: both clients send the same command for each call.
 
-The calls are made from redis-py's own signatures: every argument of every method that both clients have, by its place and by
-its name.
+The calls are generated from redis-py's signatures. They cover every argument of every shared method, passed by position
+and by keyword.
 """
 
 from __future__ import annotations
@@ -43,23 +43,23 @@ OF = {
     ("zmscore", "key"): "k",
     ("config_set", "name"): "maxclients",
 }
-"""Where a name means something else."""
+"""Per-method overrides of the argument values, where an argument name has a different meaning."""
 OTHERWISE = {
     "execute_command", "pipeline", "transaction", "watch", "close", "lock", "register_script", "scan_iter", "sscan_iter", "hscan_iter",
     "zscan_iter", "bitfield", "json", "geosearch", "geosearchstore",
 }  # fmt: skip
-"""Not one command each, or with options that only go together."""
+"""Methods that are not compared: they send several commands, or have options that are only valid together."""
 LEFT_OUT = {
     "groups", "score_cast_func", "shard_hint", "ifeq", "ifne", "ifdeq", "ifdne", "no_values", "idx", "minmatchlen", "withmatchlen", "use_rev", "withscore",
     "ref_policy", "idmpauto", "idmp", "max_count", "max_size", "claim_min_idle_time",
 }  # fmt: skip
-"""Of later Redis versions, or about the reply only."""
+"""Arguments that are not compared: they need a later Redis version, or only affect the reply."""
 SAME = (
     (rb"^SORT_RO", b"SORT"),
     (rb"^SUBSTR", b"GETRANGE"), (rb"^(INCR|DECR) k$", rb"\1BY k 1"), (rb" COUNT 1$", b""), (rb" LIMIT 0$", b""), (rb"^(ZPOP\w+ k) 1$", rb"\1"),
     (rb" GET -1$", b" GET"), (rb" LIMIT 0 -1$", b""), (rb"^ZREVRANGE (.*)", rb"ZRANGE \1 REV"),
 )  # fmt: skip
-"""Different words for the same."""
+"""Rewrites that normalize equivalent spellings of a command."""
 
 
 class Ours(Commands[bytes]):
@@ -85,7 +85,7 @@ def methods():
 
 
 def calls(name):
-    """(arguments, options): all by place; all by name; with each optional one alone."""
+    """Yield (args, kwargs) for a method: all positional, all by keyword, and with each optional argument alone."""
     parameters = [
         one for one in inspect.signature(getattr(redis.Redis, name)).parameters.values()
         if one.name not in LEFT_OUT | {"self", "kwargs"} and (name, one.name) != ("config_set", "args")
@@ -109,7 +109,7 @@ def calls(name):
 
 
 def plain(words):
-    """Sorted, because the order of options is free."""
+    """Normalize a command and sort its words, because the order of options does not matter."""
     line = b" ".join(words)
     for pattern, simple in SAME:
         line = re.sub(pattern, simple, line)
@@ -153,13 +153,13 @@ def test_other_forms(call, sent):
     assert b" ".join(ours.sent) == sent
 
 
-def test_what_fits_neither_form_is_refused_in_our_words():
+def test_a_call_that_fits_neither_signature_raises_the_native_error():
     with pytest.raises(TypeError, match="unexpected keyword argument 'nonsense'"):
         Ours().get("k", nonsense=1)
     with pytest.raises(TypeError, match="missing 1 required positional argument: 'seconds'"):
         Ours().expire("k")
 
 
-def test_an_error_inside_a_method_is_not_taken_for_a_call_that_does_not_fit():
+def test_a_type_error_inside_a_method_is_not_treated_as_a_binding_error():
     with pytest.raises(TypeError, match="not iterable"):
         Ours().sunion(5.0, None)

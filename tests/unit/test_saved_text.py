@@ -1,4 +1,4 @@
-"""A text means the same whatever byte order mark an editor put before it."""
+"""Text decodes the same regardless of its byte order mark."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def test_a_stream_in_pieces(save, cuts):
 
 
 @given(data=st.binary())
-def test_what_is_no_text_stays_as_it_is(data):
-    """The values of mass insertion are bytes."""
+def test_binary_data_passes_unchanged(data):
+    """Values in a mass insertion are arbitrary bytes."""
     stream, sent = Utf8Stream(), b"*1\r\n$" + data
     assert stream.feed(sent) + stream.feed(b"") == sent
 

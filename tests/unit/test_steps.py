@@ -1,4 +1,4 @@
-"""Work in steps gives what the single call gives."""
+"""The chunked operations return the same results as the equivalent single calls."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def _small_steps(monkeypatch):
 
 
 @pytest.mark.parametrize("count", [0, 1, 7, 8, 9, 16, 17, 100, 1000])
-def test_steps_and_unique(count):
+def test_in_chunks_and_unique(count):
     items = [Random(count).randrange(count + 1) for _ in range(count)]
     parts = list(steps(iter(items)))
     assert list(itertools.chain.from_iterable(parts)) == items
@@ -27,7 +27,7 @@ def test_steps_and_unique(count):
 
 @pytest.mark.parametrize("kind", ["random", "sorted", "reversed", "one run after another", "few scores"])
 @pytest.mark.parametrize("count", [0, 1, 8, 9, 17, 64, 65, 1000, 3001])
-def test_in_order(count, kind):
+def test_sorted_in_chunks(count, kind):
     rng = Random(count)
     numbers = list(range(count))
     if kind == "random":
@@ -40,10 +40,10 @@ def test_in_order(count, kind):
     assert in_order(iter(items)) == sorted(items)
 
 
-def test_no_span_is_much_larger_than_a_step(monkeypatch):
+def test_no_merged_range_is_much_larger_than_a_chunk(monkeypatch):
     sizes = []
     monkeypatch.setattr(module, "sorted", lambda items: sizes.append(len(one := sorted(items))) or one, raising=False)
     numbers = list(range(64))
     Random(1).shuffle(numbers)
     assert in_order((number,) for number in numbers) == [(number,) for number in range(64)]
-    assert max(sizes[1:]) <= 2 * 8  # the first are the samples
+    assert max(sizes[1:]) <= 2 * 8  # the first call sorts the samples

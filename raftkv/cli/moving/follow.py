@@ -185,7 +185,7 @@ class Follower:
 
     def _before_copy(self, shard: Shard) -> None:
         self._unwritten.add(shard.mirror)
-        text = "a new copy: Redis cannot go on where the link broke" if self._copies else "the copy"
+        text = "a new copy: Redis cannot resume where the link broke" if self._copies else "the copy"
         self._show("receiving", text if self._view is None else f"a copy of the master {shard.remote.name}")
 
     def _warn_of_min_replicas(self) -> None:

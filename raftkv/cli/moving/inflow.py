@@ -27,7 +27,7 @@ class Inflow:
                 self.rest = rest
                 return line
             if len(line) > LINE_BYTES_MAX:
-                raise ProtocolError(f"{line[:40]!r} is not how Redis answers")
+                raise ProtocolError(f"{line[:40]!r} is not a valid Redis reply")
             self.rest = line + self._receive()
 
     def file(self) -> Iterator[bytes]:
@@ -46,5 +46,5 @@ class Inflow:
                 left, self.rest = left - len(self.rest), self._receive()
             last, self.rest = self.rest[:left], self.rest[left:]
         else:
-            raise ProtocolError(f"no copy comes, but: {head.decode(errors='replace').removeprefix('-')}")
+            raise ProtocolError(f"expected an RDB, but received: {head.decode(errors='replace').removeprefix('-')}")
         yield last

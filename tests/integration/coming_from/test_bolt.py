@@ -1,4 +1,4 @@
-"""What Bolt's users write and type, with our names and addresses."""
+"""Bolt's client calls and commands work against raftkv once names and addresses are changed."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def lets_in(port):
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
-    """Started where the variables of the command line are set, too."""
+    """A cluster started with the command line's environment variables also set."""
     members = free_layout(3, tmp_path_factory.mktemp("bolt"))
     cluster = Cluster(
         members, admin_password=ADMIN["password"], databases="sessions=1,shared=2", eventual=2, persist="true",
@@ -121,12 +121,12 @@ def test_a_leaderboard_that_makes_keys_of_members(client):
     assert {one: int(client.get(f"score:{one}")) for one in client.smembers("players")} == {"red": 125, "blue": 85}
 
 
-def test_connect_tells_of_a_wrong_password(nodes):
+def test_connect_raises_on_a_wrong_password(nodes):
     with BoltClient(port=nodes.ports[0], username="admin", password="no") as client, pytest.raises(AuthError):
         client.connect()
 
 
-def test_a_cluster_and_its_figures(nodes):
+def test_cluster_stats_and_status(nodes):
     client = BoltClient.cluster(nodes=nodes.addresses, **ADMIN)
     client.connect()
     before = client.stats()
@@ -140,7 +140,7 @@ def test_a_cluster_and_its_figures(nodes):
     assert sorted(one["node_id"] for one in [status, *status["peers"]]) == ["n1", "n2", "n3"]
 
 
-def test_the_same_with_asyncio(nodes):
+def test_async_client(nodes):
     async def scenario():
         async with await AsyncBoltClient.cluster(nodes=nodes.addresses, **ADMIN).connect() as client:
             await client.setex("k", "1", 600)
@@ -150,7 +150,7 @@ def test_the_same_with_asyncio(nodes):
     asyncio.run(scenario())
 
 
-def test_the_verbs_for_data(ctl):
+def test_ctl_data_verbs(ctl):
     session = """
         put doc '{"a": 1}' -> OK; get doc -> {"a": 1}; type doc -> string; keys d* -> doc; ttl doc -> -1
         exists doc -> 1; del doc -> 1; mset a 1 b 2 -> OK; mget a b -> 1 2; mdel a b -> 2
@@ -163,7 +163,7 @@ def test_the_verbs_for_data(ctl):
         assert ctl(line).split() == answer.split(), line
 
 
-def test_a_last_word_is_a_database_and_never_a_key(ctl, client):
+def test_ctl_reads_a_trailing_argument_as_a_database_not_a_key(ctl, client):
     client.mset({"k": "stays", "sessions": "too"})
     ctl("setex k 3600 goes sessions")
     assert ctl("mget k --db 1") == "goes"
@@ -172,7 +172,7 @@ def test_a_last_word_is_a_database_and_never_a_key(ctl, client):
     assert FORKS.run("ctl", "mget", "k", "sessions").stdout == "stays\ntoo\n"
 
 
-def test_the_verbs_for_users(ctl):
+def test_ctl_user_verbs(ctl):
     assert ctl("whoami") == "admin"
     ctl("useradd reader first readonly")
     assert re.search(r"reader .*readonly", ctl("users"))
@@ -185,7 +185,7 @@ def test_the_verbs_for_users(ctl):
     assert "reader" not in ctl("users")
 
 
-def test_the_verbs_for_the_server(ctl):
+def test_ctl_server_verbs(ctl):
     assert json.loads(ctl("--format json stats"))["active_connections"] >= 1
     assert sorted(re.findall(r"n\d +(\w+)", ctl("cluster"))) == ["follower", "follower", "leader"]
     assert re.search(r'^raftkv_build_info\{.*node="n2"', ctl("metrics"), re.MULTILINE)
@@ -204,7 +204,7 @@ def test_a_single_node_with_a_certificate_and_its_key(make_cluster, tmp_path):
     assert FORKS.run("ctl", *options, "get", "k").stdout == "v\n"
 
 
-def test_the_settings_have_arrived(client):
+def test_bolt_settings_are_applied(client):
     assert client.config_get("maxclients", "maxmemory-policy") == {
         "maxclients": "1000",
         "maxmemory-policy": "allkeys-lru",
@@ -212,7 +212,7 @@ def test_the_settings_have_arrived(client):
     assert int(client.info("memory")["maxmemory"]) > 0
 
 
-def test_the_routes_answer_with_every_metric_that_the_page_names(nodes, client):
+def test_routes_serve_every_documented_metric(nodes, client):
     for route in ("health", "ready?sync", "metrics"):
         with urlopen(f"http://127.0.0.1:{nodes.http_ports[0]}/{route}", timeout=30) as response:
             body = response.read().decode()

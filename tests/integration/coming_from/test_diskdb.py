@@ -1,4 +1,4 @@
-"""What DiskDB's users write and type, with our names and addresses."""
+"""DiskDB's client calls and commands work against raftkv once names and addresses are changed."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_errors(db):
             other.set("k", "v")
 
 
-def test_a_pipeline_is_sent_once_when_its_block_ends_well(db):
+def test_pipeline_is_sent_once_when_its_block_exits_normally(db):
     with db.pipeline() as pipe:
         pipe.set("k", "v")
         pipe.incr("n")
@@ -107,7 +107,7 @@ def test_channels(db):
         assert f"{next(messages)}" == "it works"
 
 
-def test_every_command_that_it_has_or_announces_is_there(db):
+def test_every_diskdb_command_exists(db):
     names = """
         APPEND AUTH DBSIZE DECR DECRBY DEL DISCARD ECHO EVAL EVALSHA EXEC EXISTS EXPIRE FLUSHDB GEOADD GEODIST
         GEORADIUS GET GETSET HDEL HEXISTS HGET HGETALL HKEYS HLEN HMGET HMSET HSET HVALS INCR INCRBY INFO JSON.DEL
@@ -127,7 +127,7 @@ def test_redis_py(port):
         assert (client.hset("h", "f", "v"), client.hget("h", "f")) == (1, b"v")
 
 
-def test_writing_to_both_during_a_move(port, tmp_path):
+def test_dual_writes_during_a_migration(port, tmp_path):
     with redis_server(tmp_path) as former, redis.Redis(port=former) as old, redis.Redis(port=port) as new:
         old.set("early", b"\xff1")
         assert [one.set("late", "2") for one in (old, new)] == [True, True]

@@ -1,4 +1,4 @@
-"""What kvlite's README lets its users type, typed here: as lines, the way netcat sends them."""
+"""The commands from kvlite's README work when sent as inline commands, as netcat sends them."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_the_server_operations(nc, wait_until):
     assert [nc(line) for line in ("CLEAR", "DBSIZE", "SELECT 0", "DBSIZE", "QUIT")] == ["OK", 0, "OK", 1, "OK"]
 
 
-def test_analytics_count_each_use_once_whichever_node_and_way_it_took(shared_cluster, nc):
+def test_analytics_count_each_access_once_on_any_node_and_path(shared_cluster, nc):
     for port in shared_cluster.ports:
         with redis.Redis(port=port) as client:
             client.set("popular_key", 1)
@@ -82,7 +82,7 @@ def test_analytics_count_each_use_once_whichever_node_and_way_it_took(shared_clu
     assert fields(nc("ANALYZE popular_key"))["uses"] == 3
 
 
-def test_a_burst_is_told_by_another_node_and_so_is_who_is_missing(make_cluster, wait_until):
+def test_another_node_reports_a_burst_and_missing_members(make_cluster, wait_until):
     cluster = make_cluster(start=False)
     cluster.start_patched(
         0, "from raftkv.server.analytics import survey, windows\nwindows.WINDOW_S = 0.3\nsurvey.LEARNING_S = 1"
@@ -106,7 +106,7 @@ def test_a_burst_is_told_by_another_node_and_so_is_who_is_missing(make_cluster, 
 
 
 def test_the_flags_and_variables_have_counterparts(make_cluster):
-    """Every test cluster is given --listen and --data, for --host, --port and --wal-path."""
+    """kvlite's --host, --port and --wal-path map to --listen and --data, which every test cluster already uses."""
     cluster = make_cluster(1, start=False, fsync="always", analytics="yes")
     cluster.variables = {0: {"RAFTKV_MAXCLIENTS": "500"}}
     cluster.start_all()
@@ -117,7 +117,7 @@ def test_the_flags_and_variables_have_counterparts(make_cluster):
         assert "CONFIG SET analytics yes" in typed(connection, "HOTKEYS 10")
 
 
-def test_a_user_with_some_keys_learns_of_those_alone(make_cluster):
+def test_a_restricted_user_sees_analytics_only_for_its_own_keys(make_cluster):
     with make_cluster(1).connect(0) as connection:
         for line in ("ACL SETUSER app on nopass ~app:* +@all", "AUTH app any", "EVAL return 1 app:1"):
             assert not isinstance(typed(connection, line), ErrorText)

@@ -1,4 +1,4 @@
-"""What RustyPotato's users write and type, with our names and addresses."""
+"""RustyPotato's settings and commands work against raftkv once names and addresses are changed."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ peer_listen = "127.0.0.1:{node.peer_port}"
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    """From a file, a variable and a flag; it finds the log file of an earlier day."""
+    """A node configured by a file, a variable and a flag, with a log file left over from an earlier day."""
     (node,) = free_layout(1, tmp_path_factory.mktemp("potato"))
     node.directory.mkdir()
     node.log.write_text("long ago\n")
@@ -98,7 +98,7 @@ def test_redis_py_and_the_settings(node):
         assert client.config_get(*wanted) == wanted
 
 
-def test_the_log_is_rotated_and_goes_on_after_config_set(node, cli):
+def test_log_is_rotated_and_reopened_after_config_set(node, cli):
     wait_until(lambda: "node started" in node.log.read_text(), "the line of the start")
     assert json.loads(node.log.read_text().splitlines()[0])["logger"].startswith("raftkv")
     assert node.log.with_name("log.1970-01-01T000000.000000Z").read_text() == "long ago\n"
@@ -108,7 +108,7 @@ def test_the_log_is_rotated_and_goes_on_after_config_set(node, cli):
     wait_until(lambda: node.log.exists() and "snapshot" in node.log.read_text(), "a line in a new file")
 
 
-def test_what_cannot_be_done_is_said_at_the_start(node):
+def test_unusable_settings_are_reported_at_startup(node):
     for flag, why in (("--logfile", "cannot be opened: Is a directory"), ("--aof-path", "data_dir (--data)")):
         done = FORKS.run("server", "--config", str(node.directory / "settings.toml"), flag, str(node.directory))
         assert (done.returncode, why in done.stderr) == (2, True), done.stderr
@@ -139,7 +139,7 @@ def test_formats_info_help_and_version(cli):
 
 
 @pytest.mark.parametrize(("encoding", "end"), [("utf-8", "\r"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")])
-def test_a_file_as_editors_save_it(cli, tmp_path, encoding, end):
+def test_command_file_with_any_encoding_and_line_ending(cli, tmp_path, encoding, end):
     file = tmp_path / "commands.txt"
     file.write_bytes(end.join(['SET city "São Paulo" ', "", "# and back", "\tget city"]).encode(encoding))
     assert cli(f"--file {file}").stdout == "OK\nSão Paulo\n"
@@ -173,6 +173,6 @@ def test_the_prompt(words, tmp_path):
             os.close(theirs)
 
 
-def test_the_load_tool(node):
+def test_bench(node):
     done = FORKS.run(*f"bench --port {node.client_port} --clients 4 --requests 200 --pipeline 10 --json".split())
     assert [json.loads(line)["commands"] for line in done.stdout.splitlines()] == [200, 200]

@@ -1,4 +1,4 @@
-"""What Volt's README shows, at a node that was started as docs/coming-from.md says; and the HTTP of the other four."""
+"""The examples in Volt's README, and the other projects' HTTP probes, work as docs/coming-from.md describes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ needs_curl = pytest.mark.skipif(not shutil.which("curl"), reason="curl is not in
 
 @pytest.fixture(scope="module")
 def started(tmp_path_factory):
-    """For ``cargo run --bin server``."""
+    """The equivalent of Volt's ``cargo run --bin server``."""
     data = tmp_path_factory.mktemp("volt")
     first, (port,) = free_fixed_layout(1, data), free_ports(1)
     dev = Dev(wait_until, data, first, "--nodes", "1", "--api-port", str(port))
@@ -52,7 +52,7 @@ def test_using_the_http_api_directly(started):
 
 
 def test_using_the_python_client(started):
-    """The requests that VoltClient makes, and what it looks at: status 200 and no other, and ``value``."""
+    """Replay VoltClient's requests. That client checks only for status 200 and reads ``value``."""
     _, url = started
     with requests.Session() as web:
         web.trust_env = False
@@ -67,7 +67,7 @@ def test_using_the_python_client(started):
 
 
 def test_using_the_rust_api(started):
-    """There is no library to embed: its calls are commands, of any Redis client."""
+    """The calls of Volt's embedded library map to commands that any Redis client can send."""
     member, _ = started
     with RaftKV([f"127.0.0.1:{member.client_port}"]) as db:
         db.set("key1", b"value1", ex=60)
@@ -86,7 +86,7 @@ def test_the_probes_of_bolt_and_rustypotato(started):
 
 
 @needs_curl
-def test_the_sessions_of_our_own_manual(started):
+def test_curl_examples_in_the_http_docs(started):
     page = (Path(__file__).parents[3] / "docs" / "http.md").read_text(encoding="utf-8")
     shown = re.findall(r"^\$ curl (.*)\n(.*)$", page, re.MULTILINE)
     assert len(shown) > 5

@@ -1,11 +1,11 @@
-"""Runs the files of programs/ against a cluster, and kills its leader while they work.
+"""Runs the programs in programs/ against a cluster, and kills the leader while they work.
 
-A program finds the cluster by ``DOOR`` (follower, sentinel or cluster) and ``PORTS`` in its environment. It answers
-each line of its input with one line, ``error ...`` if the library reported one:
+A program reads its connection mode from the environment variable ``DOOR`` (follower, sentinel or cluster), and the
+nodes from ``PORTS``. It replies to each input line with one line, which is ``error ...`` if the library raised:
 
-    put N     stores the square of N, or hands in a job that computes it; ``ok`` is the acknowledgement
-    get N     that square
-    tour N    uses what else the library offers, under names with N in them; ``ok`` if all came out right
+    put N     store the square of N, or submit a job that computes it; ``ok`` is the acknowledgement
+    get N     return that square
+    tour N    exercise the library's other features, under names that contain N; ``ok`` if all checks pass
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from tests.integration.frameworks.installing import PROGRAMS
 ANSWER_WITHIN_S: Final = 120
 PAUSE_AFTER_ERROR_S: Final = 0.05
 BATCH: Final = 20
-"""So many acknowledgements, at least, before a failover and after it."""
+"""Minimum number of acknowledgements before a failover, and again after it."""
 LOG_CHARACTERS_SHOWN: Final = 6000
 
 
 class Site:
-    """A user's machine: processes that share a directory, and a door to the cluster."""
+    """Simulates an application host: processes that share a directory and a connection mode."""
 
     def __init__(self, cluster: Cluster, door: str, directory: Path, **variables: str) -> None:
         self.cluster, self.door, self.directory = cluster, door, directory
         self.leader = cluster.leader()
         followers = [place for place in cluster.running if place != self.leader]
-        # Who knows all nodes tries the one first that is going to die.
+        # A client that knows all nodes tries the leader first, which is the node that will be killed.
         places = followers[:1] if door == "follower" else [self.leader, *followers]
         ports = ",".join(str(cluster.ports[place]) for place in places)
         self._env = os.environ | {"DOOR": door, "PORTS": ports, "PYTHONPATH": str(PROGRAMS)} | variables
@@ -56,13 +56,13 @@ class Site:
         return self._log(self._processes.index(process)).read_text(errors="replace")
 
     def fail_over(self) -> None:
-        """Kill the leader, for good, and wait until the others serve."""
-        assert self.cluster.leader() == self.leader, "there was an election that nobody asked for"
+        """Kill the leader permanently, and wait until the remaining nodes serve."""
+        assert self.cluster.leader() == self.leader, "unexpected election"
         self.cluster.kill(self.leader)
         self.cluster.wait_ready()
 
     def close(self) -> None:
-        """End every process with its children. pytest shows their output with a test that failed."""
+        """Kill every process group, and print the output so that pytest shows it for a failed test."""
         for process in self._processes:
             with process, suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -73,7 +73,7 @@ class Site:
 
 
 class Program:
-    """A running file of programs/, and what it has acknowledged."""
+    """A running program from programs/, with the puts it has acknowledged."""
 
     def __init__(self, site: Site, *words: str | Path) -> None:
         self._process = site.start(*words, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -89,7 +89,7 @@ class Program:
         return line.decode().strip()
 
     def put(self) -> bool:
-        """With the next number; whether it was acknowledged."""
+        """Put the next number, and return whether it was acknowledged."""
         number = next(self._numbers)
         answer = self.ask("put", number)
         if answer == "ok":
@@ -101,13 +101,13 @@ class Program:
         return answer == "ok"
 
     def put_batch(self) -> None:
-        """Until :data:`BATCH` more are acknowledged."""
+        """Put until :data:`BATCH` more puts are acknowledged."""
         for _ in range(BATCH):
             wait_until(self.put, "an acknowledgement")
 
     @contextmanager
     def putting(self) -> Iterator[Callable[[], None]]:
-        """Puts without a break meanwhile. What it yields waits until :data:`BATCH` more are acknowledged."""
+        """Put continuously in a thread. Yields a function that waits for :data:`BATCH` more acknowledgements."""
         over = Event()
 
         def go_on() -> None:
@@ -128,5 +128,5 @@ class Program:
                 work.result()
 
     def missing(self, numbers: list[int]) -> list[int]:
-        """Those whose square the library does not find."""
+        """Return the numbers whose square the library cannot find."""
         return [number for number in numbers if self.ask("get", number) != str(number * number)]

@@ -1,4 +1,4 @@
-"""Puts the frameworks under build/frameworks on first use. What cannot be installed fails its tests."""
+"""Installs the frameworks under build/frameworks on first use. A failed installation fails the framework's tests."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _run(*words: str | Path) -> None:
 
 @contextmanager
 def _alone() -> Iterator[None]:
-    """Of the workers of pytest-xdist, one installs at a time."""
+    """Hold a file lock, so that only one pytest-xdist worker installs at a time."""
     BUILD.mkdir(parents=True, exist_ok=True)
     with (BUILD / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -35,7 +35,7 @@ def _alone() -> Iterator[None]:
 
 
 def environment(major: int) -> Path:
-    """The ``bin`` of a virtual environment with that redis-py, and with the frameworks that are pinned beside it."""
+    """Return the ``bin`` directory of a virtualenv with that major version of redis-py and its pinned frameworks."""
     pins, home = PINS / f"redis-{major}.txt", BUILD / f"redis-{major}"
     stamp = home / pins.name
     with _alone():
@@ -54,7 +54,7 @@ def debian_packages() -> None:
 
 @cache
 def command(source: str, major: int = 8) -> tuple[str | Path, ...]:
-    """What starts a file of programs/; one in Python gets that major version of redis-py."""
+    """Build a program from programs/ and return its command line. ``major`` selects the redis-py version."""
     path = PROGRAMS / source
     if path.suffix == ".py":
         return environment(major) / "python", path

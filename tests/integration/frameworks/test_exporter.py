@@ -19,7 +19,7 @@ OPTIONS = ("-check-keys=list", "-check-streams=stream", "-export-client-list", "
 
 
 def _scrape(port: int, target: str):
-    """``values(name, **labels)`` of one scrape; None while the exporter does not listen."""
+    """Scrape once and return a lookup ``values(name, **labels)``, or None if the exporter is not listening yet."""
     with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
         try:
             connection.request("GET", f"/scrape?target=redis://{target}")

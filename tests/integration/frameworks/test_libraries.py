@@ -56,8 +56,10 @@ def test_redis_py(make_cluster, tmp_path, major, door, protocol):
         _survives_a_failover(site, Program(site, *words))
 
 
-def test_redis_rs_takes_no_node_for_a_sentinel(make_cluster, tmp_path):
-    """The limit that docs/clients.md names: it wants ROLE to say "sentinel" at one address and "master" at another."""
+def test_redis_rs_rejects_a_node_as_a_sentinel(make_cluster, tmp_path):
+    """A limitation listed in docs/clients.md: redis-rs needs ROLE to be "sentinel" and "master" at separate
+    addresses.
+    """
     words = command("rust/with_redis_rs.rs")
     with closing(Site(make_cluster(), "sentinel", tmp_path)) as site:
         assert "does not point to a sentinel node" in Program(site, *words).ask("put", 1)

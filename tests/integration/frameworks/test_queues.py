@@ -1,4 +1,4 @@
-"""Task queues with their own workers. The leader is killed while these wait for jobs, are in one, or at any moment."""
+"""Task queues survive killing the leader while their workers are idle, running jobs, or at an arbitrary point."""
 
 from __future__ import annotations
 
@@ -15,25 +15,27 @@ from tests.integration.frameworks.installing import command, environment
 pytestmark = pytest.mark.soak
 
 WORKERS = 2
-"""Each does one job at a time."""
+"""Number of workers. Each runs one job at a time."""
 RESULTS_WITHIN_S = 240
-"""RQ takes a job back from a worker that is gone after more than two minutes."""
+"""Timeout for results. RQ takes more than two minutes to requeue a dead worker's job."""
 
 
 class Framework(NamedTuple):
     major: int
-    """Of redis-py."""
+    """The major version of redis-py."""
     worker: str
     drops: int = 0
-    """Jobs or results that a worker gives up when one of its commands fails: those of which it has the only copy.
-    That happens only when the worker's own node dies."""
+    """Number of jobs or results that a worker loses when a command fails, because it holds the only copy.
+
+    This happens only when the worker's own node dies.
+    """
     clock: str = ""
-    """The process that hands in periodic jobs."""
+    """The command of the process that submits periodic jobs."""
 
 
 RQ_SOONER = "--maintenance-interval 5 --worker-ttl 20 --job-monitoring-interval 10"
 RQ_LOCKS = ("rq:clean_registries:default", "rq:clean_started_registry:default")
-"""Left by a worker that ends while it tidies up, they keep all from taking jobs back for up to a quarter of an hour."""
+"""Locks that a worker leaves if it dies during cleanup. They block requeueing for up to 15 minutes."""
 FRAMEWORKS = {
     "rq": Framework(8, f"rq worker --config with_rq --with-scheduler {RQ_SOONER}"),
     "celery": Framework(
@@ -45,12 +47,12 @@ FRAMEWORKS = {
 
 
 class Queue:
-    """A producer, and workers that are started again when they end, as a service manager would do it."""
+    """A producer, and workers that are restarted when they exit, as a service manager would restart them."""
 
     def __init__(self, site: Site, name: str) -> None:
         self.site, self.framework = site, FRAMEWORKS[name]
         self.hold = site.directory / "hold"
-        """While this file exists no job ends."""
+        """A file that blocks all jobs from finishing while it exists."""
         self.restarts = 0
         self.producer = Program(site, *command(f"with_{name}.py", self.framework.major))
         self._workers = [self._start(self.framework.worker.format(number)) for number in range(WORKERS)]
@@ -63,7 +65,7 @@ class Queue:
         self._start(self.framework.clock)
 
     def noted(self, what: str) -> set[int]:
-        """What the jobs themselves wrote down, apart from the store."""
+        """Return the numbers of the marker files of kind ``what``, which jobs write independently of the store."""
         return {int(path.suffix[1:]) for path in self.site.directory.glob(f"{what}.*")}
 
     def wait(self, condition, what: str) -> None:
@@ -79,7 +81,7 @@ class Queue:
         wait_until(supervised, what, RESULTS_WITHIN_S)
 
     def occupy_workers(self) -> None:
-        """Until every worker is within a job, and more jobs wait."""
+        """Submit jobs until every worker is busy and more jobs are queued."""
         self.hold.touch()
         self.producer.put_batch()
         self.wait(lambda: len(self.noted("begun") - self.noted("done")) >= WORKERS, "every worker has a job")
@@ -95,7 +97,7 @@ class Queue:
         self.wait(found, "their results are there")
 
     def assert_all_works(self, tour: int) -> None:
-        """Every worker takes jobs, each of these gets its result, and the rest of the framework works."""
+        """Check that every worker takes jobs, that each job gets a result, and that the other features work."""
         first = len(self.producer.acknowledged)
         self.occupy_workers()
         self.hold.unlink()
@@ -139,7 +141,7 @@ def test_while_workers_wait(queue, name):
     queue.wait_for_results(queue.producer.acknowledged)
 
 
-def test_while_jobs_run_and_more_are_handed_in(queue):
+def test_while_jobs_run_and_more_are_submitted(queue):
     queue.occupy_workers()
     with queue.producer.putting() as wait_for_batch:
         wait_for_batch()
@@ -165,7 +167,7 @@ def test_while_jobs_are_taken_and_results_stored(queue):
 
 
 @pytest.mark.parametrize("name", ["celery"], indirect=True)
-def test_beat_goes_on(queue):
+def test_celery_beat_continues(queue):
     queue.start_clock()
     queue.wait(lambda: queue.noted("tick"), "a periodic job has run")
     queue.site.fail_over()

@@ -1,4 +1,4 @@
-"""The table of docs/clients.md names all that is run, in the versions that are run."""
+"""The table in docs/clients.md lists every tested library with the version that is tested."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def _documented(origin: str) -> set[tuple[str, str]]:
     return {(name, version) for name, versions in rows for version in versions.split(", ")}
 
 
-def test_of_python_packages():
+def test_python_package_versions():
     pinned = set()
     for path in PINS.glob("*.in"):
         versions = dict(re.findall(r"^(\S+)==(\S+)", path.with_suffix(".txt").read_text(), re.MULTILINE))
@@ -29,7 +29,7 @@ def test_of_python_packages():
     assert _documented("PyPI") == pinned
 
 
-def test_of_crates():
+def test_crate_versions():
     crates = tomllib.loads((PROGRAMS / "rust" / "Cargo.lock").read_text())["package"]
     assert _documented("crates.io") == {
         (one["name"], one["version"]) for one in crates if one["name"] in {"redis", "fred"}
@@ -37,7 +37,7 @@ def test_of_crates():
 
 
 @pytest.mark.soak
-def test_of_debian_packages():
+def test_debian_package_versions():
     release = platform.freedesktop_os_release()
     if (release["ID"], release.get("VERSION_ID")) != ("debian", "12"):
         pytest.skip("the table names the versions of Debian 12")

@@ -1,4 +1,4 @@
-"""What the programs in Python share. ../driving.py says what they are asked."""
+"""Code shared by the Python programs. ../driving.py describes their protocol."""
 
 import asyncio
 import inspect
@@ -16,11 +16,11 @@ NODES = [(HOST, int(port)) for port in os.environ["PORTS"].split(",")]
 PORT = NODES[0][1]
 MASTER = "raftkv"
 WITHIN_S = 100
-"""The lock of an RQ scheduler that ended lasts for a minute."""
+"""A timeout longer than the one-minute lock that a dead RQ scheduler leaves behind."""
 
 
 def connect(kind=redis.Redis, **options):
-    """A client of redis-py, with the library's defaults."""
+    """Return a redis-py client with the library's defaults."""
     if DOOR == "sentinel":
         return redis.Sentinel(NODES).master_for(MASTER, redis_class=kind, **options)
     if DOOR == "cluster":
@@ -29,7 +29,7 @@ def connect(kind=redis.Redis, **options):
 
 
 def square(number):
-    """The job of every queue. It leaves traces that do not depend on the store, and lasts as long as the test wants."""
+    """The job that every queue runs. It records its progress in files, and blocks while the file ``hold`` exists."""
     Path(f"begun.{number}").touch()
     while Path("hold").exists():
         time.sleep(0.02)
@@ -46,7 +46,7 @@ def serve(**verbs):
                 if inspect.iscoroutine(value):
                     value = runner.run(value)
                 answer = int(value or 0) if verb == "get" else "ok"
-            except Exception as error:  # noqa: BLE001 -- the test judges it
+            except Exception as error:  # noqa: BLE001 -- reported to the test
                 traceback.print_exc()
                 answer = f"error {type(error).__name__}: {error}".splitlines()[0]
             print(answer, flush=True)

@@ -18,7 +18,7 @@ class WorkerSettings:
     functions = (square,)
     max_jobs = 1
     poll_delay = 0.02
-    job_timeout = 20  # the job of a worker that ended is free again ten seconds after this
+    job_timeout = 20  # a dead worker's job is released ten seconds after this
     redis_settings = (
         RedisSettings(NODES, sentinel=True, sentinel_master=MASTER) if DOOR == "sentinel" else RedisSettings(HOST, PORT)
     )

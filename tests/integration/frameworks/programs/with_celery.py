@@ -36,7 +36,7 @@ def tour(number):
     assert chord(total.s([number, one]) for one in range(3))(total.s()).get(timeout=WITHIN_S) == 3 * number + 3
     assert total.apply_async([[number]], countdown=0.2).get(timeout=WITHIN_S) == number
     assert isinstance(total.delay(None).get(timeout=WITHIN_S, propagate=False), TypeError)
-    with app.connection_for_write() as connection:  # one from the pool may lead to a dead node, and ping tries once
+    with app.connection_for_write() as connection:  # a pooled connection may point to a dead node, and ping does not retry
         assert len(app.control.ping(timeout=WITHIN_S, limit=2, connection=connection)) == 2
 
 

@@ -1,4 +1,4 @@
-// go-redis. ../driving.py says what it is asked.
+// go-redis. ../driving.py describes the protocol.
 package main
 
 import (

@@ -1,4 +1,4 @@
-/* hiredis, on one connection that is never made again. ../driving.py says what it is asked. */
+/* hiredis, on a single connection without reconnects. ../driving.py describes the protocol. */
 #include <hiredis/hiredis.h>
 #include <stdio.h>
 #include <stdlib.h>

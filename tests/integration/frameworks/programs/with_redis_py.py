@@ -1,4 +1,4 @@
-"""redis-py: pipelines, scripts, locks, pops that wait, streams, channels."""
+"""redis-py: pipelines, scripts, locks, blocking pops, streams and pub/sub."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""walrus: models with indexes, and what it builds of scripts, bitmaps and streams."""
+"""walrus: indexed models, and its containers built on scripts, bitmaps and streams."""
 
 import walrus
 from common import connect, serve
