@@ -1,4 +1,4 @@
-"""A simulated group without faults, driven step by step by tests of state repair and digests."""
+"""A simulated cluster without faults, driven step by step by the tests of state repair and digests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftkv.machine.batch import PLAIN, Group, encode_group
 
 
 class Cluster(Scene):
-    """Remembers the acknowledged writes, so that it can check them on every member."""
+    """A cluster that remembers the acknowledged writes, so that it can check them on every member."""
 
     def __init__(self, seed, nodes, digest_interval=0, **profile):
         """Digests are compared only with a ``digest_interval``."""
@@ -73,7 +73,7 @@ class Cluster(Scene):
         self.until(settled)
 
     def corrupt(self, member, key=b"key:1", value=b"wrong"):
-        """Change a value behind the back of the log and of the digest cache, as bad memory would."""
+        """Change a value without going through the log or the digest cache, as faulty RAM would."""
         database = member.machine.keyspace.databases[0]
         next(bucket for bucket in map(database.bucket, database.used_slots()) if key in bucket)[key] = value
 
@@ -81,7 +81,7 @@ class Cluster(Scene):
         return member.look([b"GET", key], member.machine.stamp_ms)
 
     def check(self):
-        """Every member that is up has every acknowledged write, and all have the same digest."""
+        """Assert that every running member has every acknowledged write and the same digest."""
         self.settle()
         members = [one for one in self.members.values() if one.up]
         for member in members:

@@ -1,4 +1,4 @@
-"""Recovery from a failed apply, schedule by schedule. The profile ``apply_failures`` searches random ones."""
+"""Recovery from a failed apply, in hand-written schedules. The ``apply_failures`` profile searches random ones."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_the_result_of_any_replica_that_applied_the_entry_stands(who, when, how)
         assert all(was_applied(group, one) for one in group.members.values())
 
 
-def test_a_memory_error_that_does_not_recur_costs_no_abort_and_no_repair():
+def test_a_transient_memory_error_causes_no_abort_and_no_repair():
     with cluster() as group:
         group.write(5)
         request = send(group, how="memory", attempts=1)
@@ -97,7 +97,7 @@ def test_a_memory_error_that_does_not_recur_costs_no_abort_and_no_repair():
         assert not any("state_repairs_started" in one.replica.core.counters for one in group.members.values())
 
 
-def test_half_changed_state_is_never_read_and_the_state_before_the_entry_can_be_saved():
+def test_partial_state_is_never_read_and_the_state_before_the_entry_can_be_snapshotted():
     with cluster() as group:
         group.write(2)
         group.end(group.followers()[0])
@@ -153,7 +153,7 @@ def test_a_replica_that_applied_what_the_operator_aborted_is_repaired():
     with cluster() as group:
         group.write(3)
         leader, (away, other) = group.leader(), group.followers()
-        away.replica._handlers[ApplyStatus] = lambda *_: None  # the others never learn that it applied the entry
+        away.replica._handlers[ApplyStatus] = lambda *_: None  # its peers never learn that it applied the entry
         request = send(group, [leader.id, other.id])
         group.until(lambda: was_applied(group, away))
         cut_off(group, [away.id], 3.0)
@@ -171,7 +171,7 @@ def test_the_operator_cannot_abort_an_entry_that_has_not_failed():
 
 
 def restart_after_reporting(group):
-    """A follower reports a failure that would not recur, and loses power. Whether it then applies the entry."""
+    """Cut a follower's power after it reports a transient failure. Return whether it then applies the entry."""
     group.write(3)
     away, other = group.followers()
     group.end(away)
@@ -251,7 +251,7 @@ def test_a_failure_in_expiry_suspends_expiry_and_nothing_else():
         assert group.leader().replica.core.counters["aborts_applied"] == 1
 
 
-def test_the_final_check_catches_a_replica_that_goes_on_with_half_changed_state():
+def test_the_final_check_catches_a_replica_that_continues_with_partial_state():
     with cluster(nodes=1) as group:
         group.write(1)
         with (
@@ -262,7 +262,7 @@ def test_the_final_check_catches_a_replica_that_goes_on_with_half_changed_state(
             finish(group, send(group))
 
 
-def test_a_rebuild_goes_on_while_the_abort_record_waits_for_a_quorum():
+def test_a_rebuild_continues_while_the_abort_record_waits_for_a_quorum():
     with cluster() as group:
         group.write(3)
         leader = group.leader()

@@ -1,4 +1,4 @@
-"""What a search says of where its faults hit."""
+"""The fault coverage report of a search."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def visits() -> Counter:
     return sum((run(plan).coverage for plan in PLANS), Counter())
 
 
-def test_nothing_is_visited_that_cannot_be(visits):
+def test_no_impossible_cell_is_visited(visits):
     assert set(visits) <= set(cells(FAULTS))
 
 
@@ -35,18 +35,18 @@ def test_a_few_runs_see_most_phases_and_all_roles(visits):
     assert {role for _, role, _ in visits} == set(PHASES_OF_ROLE)
 
 
-def test_a_cut_inside_a_file_operation_counts_where_it_happens(visits):
+def test_a_power_cut_inside_a_file_operation_is_counted_when_it_happens(visits):
     assert any(kind == "power_at_operation" for kind, _, _ in visits)
 
 
-def test_hits_are_those_of_the_faults_that_happened():
+def test_coverage_counts_only_injected_faults():
     result = run(Plan(4, "partitions"))
     assert {kind for kind, _, _ in result.coverage} == set(result.faults)
     leaders = sum(count for (kind, _, _), count in result.coverage.items() if kind == "isolate_leader")
     assert leaders >= result.faults["isolate_leader"]
 
 
-def test_the_matrix_tells_visited_from_not_visited_from_impossible():
+def test_the_matrix_distinguishes_visited_unvisited_and_impossible_cells():
     visited = Counter({("transfer", "leader", "idle"): 17})
     lines = matrix(visited, ["transfer", "kill"]).splitlines()
     transfer = next(line for line in lines if line.startswith("transfer"))
@@ -56,7 +56,7 @@ def test_the_matrix_tells_visited_from_not_visited_from_impossible():
     assert re.search(rf"visited: 1 of {possible} cells \(4 %\)", lines[-1])
 
 
-def test_the_tables_name_what_there_is():
+def test_the_tables_name_only_existing_faults_and_phases():
     assert set(AIMS_AT) <= set(FAULTS)
     assert set().union(*PHASES_OF_ROLE.values()) == set(PHASES)
     assert {kind for profile in PROFILES.values() for kind in profile.faults} <= set(FAULTS)

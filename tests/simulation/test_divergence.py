@@ -27,7 +27,7 @@ def make():
 
 
 def compare(group):
-    """Open a round, and let it and the repairs that follow from it end."""
+    """Open a round, and wait for it and any resulting repairs to finish."""
     group.leader().call(group.leader().replica.verifier.open_round)
     group.run(1.5)
 
@@ -56,7 +56,7 @@ def test_the_majority_wins_in_an_idle_cluster(make, role):
     assert victim.log.last_index <= last + 1, "a comparison writes nothing to the log; a new leader adds one entry"
 
 
-def test_two_of_five_are_repaired_while_writes_go_on(make):
+def test_two_of_five_are_repaired_while_writes_continue(make):
     group = make(5, interval=20)
     victims = [group.leader(), group.followers()[0]]
     for victim in victims:
@@ -89,7 +89,7 @@ def test_an_idle_cluster_is_compared_again_within_ten_minutes(make):
     assert PERIOD_S < 600
 
 
-def test_digest_interval_yields_to_the_processor_budget(make):
+def test_the_cpu_budget_overrides_the_digest_interval(make):
     group = make(interval=1)
     leader = group.leader()
     leader.replica.verifier._digester.cpu_s = 5 * CPU_SHARE
@@ -99,7 +99,7 @@ def test_digest_interval_yields_to_the_processor_budget(make):
     assert leader.outcomes == ["agreed"] * 2
 
 
-def test_a_leader_whose_digest_fails_does_not_keep_the_others_busy(make):
+def test_a_leader_whose_digest_fails_backs_off(make):
     group = make(2, interval=1)
     leader, began = group.leader(), []
     leader.replica.verifier._digester.start = lambda: began.append(group.scheduler.now)
@@ -169,7 +169,7 @@ def test_a_copy_counts_once_it_was_confirmed(make):
     assert repairs(group) == {victim.id: 1}
 
 
-def test_a_leader_under_repair_gives_its_snapshot_to_no_follower(make):
+def test_a_leader_under_repair_sends_no_snapshots(make):
     group, absent = behind_the_log(make)
     leader, good = group.leader(), next(one for one in group.followers() if one.up)
     group.corrupt(leader)
@@ -207,7 +207,7 @@ def test_divergence_amid_faults_ends_in_equal_replicas_and_loses_no_write(profil
 
 
 @pytest.mark.parametrize("profile", ["snapshots", "waiting"])
-def test_equal_replicas_with_different_pasts_are_never_taken_for_different(profile):
+def test_equal_replicas_with_different_histories_are_never_reported_as_diverged(profile):
     result = run(1, profile, diverges=False)
     assert not result.violation
     assert result.guards["digests_agreed"]

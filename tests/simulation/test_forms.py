@@ -1,4 +1,4 @@
-"""The digests of a group compare both ways of running a command."""
+"""The digests of a simulated cluster compare the fast and the general command paths."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from chaos.sim.search import run
 from raftkv.store.keyspace import Database
 
 
-def test_a_group_has_members_of_both_kinds():
+def test_a_cluster_has_members_on_both_paths():
     assert {type(machine_of(f"n{number}", 8)) for number in range(1, 4)} == {ByBytes, ByBytes.__base__}
 
 
-def test_a_way_that_does_something_else_is_found(monkeypatch):
+def test_a_fast_path_that_behaves_differently_is_detected(monkeypatch):
     run_from_bytes = Database.run
 
     def with_a_ghost(self, data, at, most, proto, *, writes):

@@ -1,4 +1,4 @@
-"""The simulation can fail: with one guard off, some seed of some profile shows the violation that the guard stops."""
+"""With any one guard disabled, some seed of some profile finds the violation that the guard prevents."""
 
 from __future__ import annotations
 
@@ -67,18 +67,18 @@ def show(case: Case) -> None:
 
 
 @pytest.mark.parametrize("case", QUICK, ids=lambda case: case.guard)
-def test_a_guard_that_is_off_is_missed(case):
+def test_disabling_a_guard_causes_a_violation(case):
     show(case)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("case", SLOW, ids=lambda case: case.guard)
-def test_a_guard_that_is_off_is_missed_in_rarer_schedules(case):
+def test_disabling_a_guard_causes_a_violation_in_rarer_schedules(case):
     show(case)
 
 
 def scripts() -> dict[str, str]:
-    """The scripts that play without a guard, by the guard: what takes schedules that chance hardly hits upon."""
+    """Return the scripts that disable each guard. They cover schedules that random search rarely hits."""
     found: dict[str, list[str]] = {}
     for path in sorted((Path(__file__).parent / "scripts").glob("*.off.txt")):
         for guard in re.findall(r"^off (\S+)$", path.read_text("utf-8"), re.MULTILINE):
@@ -87,7 +87,7 @@ def scripts() -> dict[str, str]:
 
 
 def guard_table() -> str:
-    """The table of ``docs/architecture/consensus.md``, in Markdown."""
+    """Render the Markdown table for ``docs/architecture/consensus.md``."""
     lines = [
         "| switch | without it |",
         "|---|---|",
@@ -96,7 +96,7 @@ def guard_table() -> str:
     return "\n".join(lines)
 
 
-def test_every_switch_is_missed_by_a_seed_or_by_a_script():
+def test_every_guard_is_covered_by_a_seed_or_a_script():
     assert {"stale-replies", "vote-count"} <= set(scripts())
     assert {case.guard for case in (*QUICK, *SLOW)} | set(scripts()) == set(GUARDS)
 
@@ -108,7 +108,7 @@ def test_the_document_has_the_table_of_the_guards():
     assert shown.strip() == guard_table(), f"write what guard_table() gives into {DOCUMENT.name}:\n{guard_table()}"
 
 
-def test_a_guard_is_on_again_afterwards():
+def test_guards_are_restored_after_being_switched_off():
     before = simulate(3, "calm").trace_hash
     with switched_off(GUARDS):
         pass

@@ -1,6 +1,6 @@
-"""Each check of the profile `memory` finds an injected bug.
+"""Each check of the `memory` profile finds an injected bug.
 
-That it passes without one is shown with all other profiles, in test_simulation.py.
+test_simulation.py shows that the profile passes without them.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ BUGS = (
     ("noeviction", Runner, "_run_any", writes_anyway, "refused write"),
     ("allkeys-lru", Expiry, "after", removes_none, "expiry behind"),
 )
-"""Under which policy, in place of what, which bug, and the violation. A bug gets the function that it replaces."""
+"""(policy, owner, patched attribute, bug, expected violation). A bug receives the function that it replaces."""
 
 
 @pytest.mark.parametrize("case", BUGS, ids=lambda case: f"{case[2]}-{case[4]}")

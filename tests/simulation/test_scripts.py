@@ -1,4 +1,4 @@
-"""Golden scripts: each plays as its file says. ``REWRITE_SCRIPTS=1`` writes what they do now into the files."""
+"""Each golden script must produce its recorded output. ``REWRITE_SCRIPTS=1`` records the current output."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from chaos.sim.verbs import VERBS, Arguments, Script, ScriptError
 
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 OFF = ".off.txt"
-"""A script that plays what its namesake does with a guard switched off, and on from where that makes a difference."""
+"""The suffix of a script that repeats its namesake with a guard disabled, and continues from where they diverge."""
 
 
 NO_VIOLATION = {
@@ -29,7 +29,7 @@ NO_VIOLATION = {
     "member-reply.off.txt",
     "stalled-disk.off.txt",
 }
-"""These cost availability, or a client's count: nothing that the checks of a replica see."""
+"""Scripts whose disabled guard affects only availability or a client's count, which the replica checks cannot see."""
 
 
 def blocks_of(path: Path) -> list[Block]:
@@ -42,7 +42,7 @@ def switches_of(path: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.name)
-def test_a_script_plays_as_it_is_written(path: Path):
+def test_a_script_produces_its_recorded_output(path: Path):
     if os.environ.get("REWRITE_SCRIPTS"):
         main(["--rewrite", str(path)])
     changed = difference(path)
@@ -59,8 +59,8 @@ def test_a_violation_needs_a_guard_that_is_off(path: Path):
 
 
 @pytest.mark.parametrize("path", [one for one in SCRIPTS if one.name.endswith(OFF)], ids=lambda path: path.name)
-def test_without_the_guard_the_same_schedule_ends_otherwise(path: Path):
-    """The commands are those of the script with the guard on, until their outcome differs."""
+def test_the_same_schedule_has_a_different_outcome_without_the_guard(path: Path):
+    """Both scripts run the same commands until their output differs."""
     guarded = blocks_of(path.with_name(path.name.replace(OFF, ".txt")))
     without = [block for block in blocks_of(path) if not block.commands[0].startswith("off ")]
     for one, other in zip(guarded, without, strict=False):
@@ -93,13 +93,13 @@ def test_a_changed_outcome_is_found(tmp_path):
         ("cluster nodes=3\n\npartition n1 | n2 n3\nelect n1\n", "n1 was not elected"),
     ],
 )
-def test_what_is_not_there_is_an_error_and_no_outcome(text, message):
+def test_an_invalid_script_raises_an_error(text, message):
     with pytest.raises(ScriptError, match=message):
         played(text)
 
 
-def test_a_candidate_that_goes_down_is_waited_for_no_longer(monkeypatch):
-    """Its clock stands still, so that no time-out of the script's would ever come."""
+def test_elect_gives_up_on_a_crashed_candidate(monkeypatch):
+    """A crashed node's clock stands still, so the script's timeout would never expire."""
     with ExitStack() as stack:
         script = prepared(stack)
         script.stage = Stage(3, label="down")
@@ -108,7 +108,7 @@ def test_a_candidate_that_goes_down_is_waited_for_no_longer(monkeypatch):
         elapse, steps = Script.elapse, iter(range(1000))
 
         def counted(self: Script, members: list[Actor], seconds: float) -> None:
-            next(steps)  # raises StopIteration rather than go on for ever
+            next(steps)  # raises StopIteration instead of looping forever
             elapse(self, members, seconds)
 
         monkeypatch.setattr(Script, "elapse", counted)

@@ -1,4 +1,4 @@
-"""``raftkv sim``: what it answers, and that a plan says exactly what happens."""
+"""The output of ``raftkv sim``, and the reproducibility of plans."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ def sim(monkeypatch, capsys):
 
 
 def replayed(text: str) -> list[str]:
-    """The words of the last command that was printed, without ``raftkv sim``."""
+    """Return the arguments of the last printed replay command."""
     return [line.split()[2:] for line in text.splitlines() if line.startswith("  raftkv sim ")][-1]
 
 
-def test_a_clean_search_prints_its_table_and_ends_with_0(sim):
+def test_a_clean_search_prints_its_table_and_exits_with_0(sim):
     code, out, _ = sim(
         "--seeds", "1..2", "--profile", "rejoin,partitions", "--storm", "3", "--hashes", "--guards", "--coverage"
     )
@@ -49,7 +49,7 @@ def test_a_clean_search_prints_its_table_and_ends_with_0(sim):
     assert "VIOLATION" not in out
 
 
-def test_a_violation_ends_with_1_and_its_command_shows_it_again(sim):
+def test_a_violation_exits_with_1_and_its_command_replays_it(sim):
     code, out, _ = sim("--seeds", "1..6", "--profile", "bursts", "--off", "truncation", "--first", "--shrink", "12")
     assert code == 1
     whole, smaller = [line for line in out.splitlines() if line.startswith("VIOLATION bursts")]
@@ -62,7 +62,7 @@ def test_a_violation_ends_with_1_and_its_command_shows_it_again(sim):
     assert "made smaller" not in again
 
 
-def test_runs_made_in_several_processes_make_the_same_table(sim):
+def test_parallel_runs_print_the_same_table(sim):
     words = (
         "--seeds",
         "1..3",
@@ -143,7 +143,7 @@ def test_the_stock_engine_is_searched_shrunk_and_replayed_in_the_same_way(sim):
         (["--faults", "2,x"], ["--faults", "1-3,7"]),
     ],
 )
-def test_bad_input_ends_with_2_and_names_what_is_allowed(sim, words, told):
+def test_bad_input_exits_with_2_and_lists_the_allowed_values(sim, words, told):
     code, out, err = sim(*words)
     assert code == 2
     assert not out
@@ -151,7 +151,7 @@ def test_bad_input_ends_with_2_and_names_what_is_allowed(sim, words, told):
         assert part in err
 
 
-def test_what_is_left_out_of_a_storm_does_not_change_the_rest():
+def test_skipping_faults_does_not_change_the_remaining_ones():
     whole = run(Plan(4, "partitions"))
     assert len(whole.done) >= 4
     chosen = frozenset([*whole.done][:3:2])
@@ -188,7 +188,7 @@ def test_the_command_of_a_plan_names_everything_that_differs():
     assert Plan(17, "storm").command() == "raftkv sim --seeds 17 --profile storm --nodes 3"
 
 
-def test_a_choice_is_every_seed_of_every_profile():
+def test_a_plan_set_has_every_seed_of_every_profile():
     choice = Choice(parse_seeds("3..5"), ("storm", "calm"), 5, clients=2)
     assert [plan.seed for plan in choice.plans("calm")] == [3, 4, 5]
     assert {(plan.profile, plan.nodes, plan.clients) for plan in choice.plans("calm")} == {("calm", 5, 2)}

@@ -1,6 +1,6 @@
-"""Waiting clients, subscriptions and scripts through changes of leader: each judge finds a bug that is planted for it.
+"""Blocked clients, pub/sub and scripts across leader changes: each checker finds a bug injected for it.
 
-That the profiles `waiting` and `channels` pass without one is shown with all others, in test_simulation.py.
+test_simulation.py shows that the profiles `waiting` and `channels` pass without them.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ redis.register_function('move', function()
   return redis.call('HINCRBY', 'accounts', redis.call('HRANDFIELD', 'accounts'), -sum)
 end)
 """
-"""What each account gets depends on time, chance and the order of iteration; together they have nothing."""
+"""A function whose transfers depend on time, randomness and iteration order, but always sum to zero."""
 
 
 class Banker(Asking):
-    """Loads a function once, calls it at whoever leads, and adds up what any node has."""
+    """Loads the function once, calls it on the leader, and checks the sum of the accounts on any node."""
 
     answers = 0
 
@@ -81,7 +81,7 @@ def bank(seed: int, nodes: int = 3, storm_s: float = 4.0) -> Result:
     return judged(partial(Bank, seed, nodes, storm_s), 0)
 
 
-def test_functions_are_whole_and_the_same_everywhere():
+def test_functions_are_atomic_and_deterministic_across_replicas():
     results = [bank(seed) for seed in (4, 5)]
     assert [one.violation for one in results] == ["", ""]
     assert any(one.installed for one in results)
@@ -96,7 +96,7 @@ def test_functions_with_many_seeds(nodes):
 
 
 @pytest.mark.parametrize("call", [b"TIME", SEED], ids=["time", "chance"])
-def test_what_a_script_takes_from_its_own_node_is_found(monkeypatch, call):
+def test_a_script_that_uses_node_local_time_or_randomness_is_detected(monkeypatch, call):
     own = count()
     monkeypatch.setitem(script_runs._SPECIAL, call, lambda *_: next(own) if call == SEED else [0, next(own)])
     assert bank(1).kind in {"digest", "halt"}
@@ -161,11 +161,11 @@ BUGS = (
     ("channels", Others, "tell", no_farewell, "subscribers"),
     ("bank", ScriptRuns, "_call", no_debit, "half a script"),
 )
-"""Where, in place of what, which bug, and what is said of it."""
+"""(profile, owner, patched attribute, bug, expected violation)."""
 
 
 @pytest.mark.parametrize("case", BUGS, ids=lambda case: f"{case[2]}-{case[4]}")
-def test_a_planted_bug_is_found(monkeypatch, case):
+def test_an_injected_bug_is_found(monkeypatch, case):
     profile, owner, name, bug, kind = case
     method = getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *args, **named: bug(method, *args, **named))

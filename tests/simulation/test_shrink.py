@@ -1,4 +1,4 @@
-"""A failing run becomes smaller and stays the same failure; the effort is bounded."""
+"""Shrinking makes a failing run smaller, keeps the same violation, and uses a bounded number of runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ KIND = "lost write"
 
 
 class Fake:
-    """A world with faults 1 to ``count``, one a second; a promise breaks when all of ``needed`` happen."""
+    """A fake simulator with faults 1 to ``count``, one per second, that fails when all of ``needed`` are injected."""
 
     def __init__(self, count: int, needed: frozenset[int], clients: int = 1, nodes: int = 3) -> None:
         self.count, self.needed, self.clients, self.nodes = count, needed, clients, nodes
@@ -27,7 +27,7 @@ class Fake:
             n for n in range(1, self.count + 1) if (plan.faults is None or n in plan.faults) and n <= weather.storm_s
         ]
         fails = self.needed <= set(happens) and weather.clients >= self.clients and plan.nodes >= self.nodes
-        # With too few nodes something else breaks: that is no smaller run of the same failure.
+        # Too few nodes cause a different violation, which the shrinker must not accept.
         violation = f"{KIND}: x" if fails else "halt: y" if plan.nodes < self.nodes else ""
         return Result(
             plan.seed, plan.profile, plan.nodes, violation=violation, done={number: float(number) for number in happens}
@@ -66,7 +66,7 @@ def test_no_more_runs_than_allowed_and_always_a_failing_plan(limit):
 def test_a_real_failure_gets_smaller_and_is_replayed_by_its_plan():
     plan = Plan(2, "bursts", 3, ("truncation",))
     found = run(plan)
-    assert found.kind == "halt"  # the node itself notices that something committed would be cut
+    assert found.kind == "halt"  # the node itself detects the truncation of committed entries
     shrinker = Shrinker(plan, found, 12, run)
     shrinker.shrink()
     was, now = size(plan, found), size(shrinker.plan, shrinker.result)

@@ -1,4 +1,4 @@
-"""Seeds of every profile, with all guards on: no violation. And what a run must be to be worth anything."""
+"""Every profile passes with all guards on, and runs are deterministic and able to detect bugs."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from raftkv.consensus.replica import Replica
 SEEDS = range(1, 6)
 FIVE_NODE_SEEDS = range(1, 3)
 SOAK_SEEDS = range(1, 351)
-"""With both sizes of the group and all profiles more than twenty thousand runs."""
+"""Across both cluster sizes and all profiles, these make more than twenty thousand runs."""
 STORM_S = 3.5
 CLIENTS_MAX = 3
-"""Shorter and with less traffic than the profiles say, so that three hundred runs take two minutes."""
+"""Limits that shorten the profiles and reduce their traffic, so that three hundred runs take two minutes."""
 
 
 def check(plan: Plan, result: Result) -> Result:
@@ -36,7 +36,7 @@ def check(plan: Plan, result: Result) -> Result:
 
 
 def judge(seed: int, name: str, nodes: int) -> Result:
-    """A run at its full length."""
+    """Run and check a plan at its full length."""
     plan = Plan(seed, name, nodes)
     return check(plan, run(plan))
 
@@ -48,7 +48,7 @@ def judge_shorter(seed: int, name: str, nodes: int) -> Result:
 
 
 @pytest.mark.parametrize("name", PROFILES)
-def test_three_nodes_keep_every_promise(name):
+def test_three_nodes_violate_no_invariant(name):
     results = [judge_shorter(seed, name, 3) for seed in SEEDS]
     assert sum(one.acknowledged for one in results) > 100
     assert sum(one.reads for one in results) > 50
@@ -57,18 +57,18 @@ def test_three_nodes_keep_every_promise(name):
 
 
 @pytest.mark.parametrize("name", PROFILES)
-def test_five_nodes_keep_every_promise(name):
+def test_five_nodes_violate_no_invariant(name):
     for seed in FIVE_NODE_SEEDS:
         judge_shorter(seed, name, 5)
 
 
-def test_profiles_reach_what_they_are_for():
+def test_profiles_exercise_their_target_scenarios():
     assert sum(judge(seed, "snapshots", 3).installed for seed in (1, 2)) > 0
     assert judge(1, "transfers", 3).elections > 3
     assert sum(judge(seed, "churn", 3).guards["conflict_truncations"] for seed in (1, 2, 3, 4)) > 0
 
 
-def test_a_log_that_is_cut_without_its_snapshot_is_found(monkeypatch):
+def test_compacting_the_log_without_a_snapshot_is_detected(monkeypatch):
     def cut_to_what_is_applied(self):
         core = self.core
         if core.applied - 1 > core.log.first_index:
@@ -80,13 +80,13 @@ def test_a_log_that_is_cut_without_its_snapshot_is_found(monkeypatch):
     assert any(simulate(seed, "compactions", 3).violation for seed in range(1, 21))
 
 
-def test_a_proposal_that_is_never_answered_is_found(monkeypatch):
+def test_a_proposal_that_never_gets_a_reply_is_detected(monkeypatch):
     monkeypatch.setattr(Replica, "_fail", lambda _self, _proposal, _cause: None)
     found = [simulate(seed, "partitions", 3).violation for seed in range(1, 6)]
     assert any("no answer" in one for one in found), found
 
 
-def test_time_that_a_node_stands_still_is_not_counted_against_its_answers():
+def test_paused_time_does_not_count_against_the_reply_deadline():
     later = []
     world = SimpleNamespace(scheduler=SimpleNamespace(after=lambda *what: later.append(what)))
     client = SimpleNamespace(world=world, name="c0")
@@ -105,7 +105,7 @@ def test_time_that_a_node_stands_still_is_not_counted_against_its_answers():
 
 
 def test_entries_larger_than_a_slice_are_found_in_conflict(monkeypatch):
-    """Simulated entries are small; a log that gives the engine one entry at a time shows what large ones would."""
+    """Simulated entries are small, so a log that gives the engine one entry at a time models large ones."""
     monkeypatch.setattr(world, "LOG_SLICES", (0,))
     for seed in range(1, 5):
         plan = Plan(seed, "decay", 3, storm_s=5.0)

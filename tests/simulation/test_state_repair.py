@@ -82,7 +82,7 @@ def test_a_paused_replica_still_makes_up_the_majority(group):
     finish(group, member)
 
 
-def test_a_repaired_leader_answers_at_once_what_the_snapshot_covered(group):
+def test_a_repaired_leader_immediately_fails_proposals_that_the_snapshot_covers(group):
     leader = group.leader()
     start(leader, group.followers()[0], index=leader.log.last_index + 1)
     outcome = group.submit()
@@ -170,7 +170,7 @@ def test_a_replica_behind_the_leaders_log_catches_up_and_is_repaired():
         finish(group, member)
 
 
-def test_chunks_that_were_not_asked_for_are_refused(group):
+def test_unrequested_chunks_are_refused(group):
     member, source = group.followers()
     spoil(group, source)
     assert source.replica.snapshots.sender.offer(member.id, 1)

@@ -1,4 +1,4 @@
-"""pysyncobj without our guards breaks promises in the same simulation, and not because of the simulation."""
+"""Unmodified pysyncobj violates safety in the same simulation, and the simulation itself is not the cause."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SAFETY = {"state machine safety", "two leaders", "lost write", "applied twice", 
         ("blackout", range(1, 6)),  # power cuts: nothing is synced
         ("crashes", range(1, 9)),
         ("snapshots", range(1, 7)),
-        ("crowd", range(1, 9)),  # partitions alone: a part of a snapshot moves the commit index
+        ("crowd", range(1, 9)),  # partitions alone: a partial snapshot advances the commit index
     ],
 )
 def test_safety_is_lost(profile, seeds):
@@ -29,7 +29,7 @@ def test_safety_is_lost(profile, seeds):
 
 
 @pytest.mark.parametrize("profile", ["rejoin", "deaf"])
-def test_one_follower_that_was_away_costs_a_healthy_leader_its_office(profile):
+def test_a_rejoining_follower_deposes_a_healthy_leader(profile):
     assert [run(Plan(seed, profile, engine=STOCK)).kind for seed in (1, 2, 3)] == ["deposed"] * 3
 
 

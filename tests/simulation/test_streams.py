@@ -1,4 +1,4 @@
-"""Streams in a group whose leaders come and go with other dates: ids only grow, and an entry is given out once."""
+"""Streams across changes between leaders with skewed clocks: ids only increase, and each entry is delivered once."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ COMMANDS = (
 
 
 class Seen:
-    """What all clients know."""
+    """The stream ids that the clients have observed."""
 
     def __init__(self) -> None:
         self.newest = id_of(0, 0)
@@ -36,7 +36,7 @@ class Seen:
 
 
 class Streamer(Asking):
-    """Adds, reads and claims, at any node."""
+    """Adds, reads and claims stream entries on random nodes."""
 
     def __init__(self, world: World, name: str, seen: Seen) -> None:
         super().__init__(world, name)
@@ -85,7 +85,7 @@ worlds: list[Streams] = []
 
 
 @pytest.mark.parametrize("profile", ["expiry", "snapshots"])
-def test_ids_grow_and_entries_are_given_out_once(profile: str) -> None:
+def test_ids_increase_and_entries_are_delivered_once(profile: str) -> None:
     result = judged(partial(Streams, 1, profile), 0)
     assert not result.violation
     seen = worlds.pop().seen

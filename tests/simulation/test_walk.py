@@ -1,4 +1,4 @@
-"""Random schedules on the stage of the scripts: no violation with the guards, and with one off it is found."""
+"""Random walks over script commands find no violation with all guards on, and find one with a guard off."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def explain(commands: list[str]) -> str:
     return "\n\n".join(commands)
 
 
-def test_no_schedule_breaks_a_promise():
+def test_no_schedule_violates_an_invariant():
     applied = 0
     for seed in range(12):
         walked = walk(seed, STEPS)
@@ -23,7 +23,7 @@ def test_no_schedule_breaks_a_promise():
     assert applied > 100
 
 
-def test_no_schedule_breaks_a_promise_though_disks_are_damaged():
+def test_no_schedule_violates_an_invariant_with_disk_corruption():
     repairs = 0
     for seed in range(15):
         walked = walk(seed, 2 * STEPS, disks=True)
@@ -33,7 +33,7 @@ def test_no_schedule_breaks_a_promise_though_disks_are_damaged():
 
 
 @pytest.mark.soak
-def test_many_schedules_break_no_promise():
+def test_many_schedules_violate_no_invariant():
     for seed in range(100, 400):
         walked = walk(seed, 3 * STEPS)
         assert not walked.violations, f"seed {seed}: {walked.violations}\n{explain(walked.commands)}"
@@ -45,7 +45,7 @@ def test_many_schedules_break_no_promise():
     ("guard", "disks"),
     [("truncation", False), ("leader-durability", False), ("alone-first-entry", False), ("member-disk", True)],
 )
-def test_what_is_found_is_a_script(guard, disks):
+def test_a_failing_walk_replays_as_a_script(guard, disks):
     walks = (walk(seed, STEPS, guard, disks=disks) for seed in range(120 if disks else 40))
     found = next((one for one in walks if one.violations), None)
     assert found is not None

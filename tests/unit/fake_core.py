@@ -1,4 +1,4 @@
-"""What the guards of consensus share, for tests of one guard: a real log on a disk in memory, everything else in the hand."""
+"""A Core for unit tests of single guards: a real log on an in-memory disk, with a fake engine, clock and network."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from raftkv.consensus.core import Core, Timing
 from raftkv.consensus.durability import DurabilityGuard
 
 TIMING = Timing(heartbeat_s=1 / 16, election_min_s=0.5, election_max_s=0.75, request_s=5.0)
-"""Exact in binary, so that a test can stand right at a deadline."""
+"""Exactly representable in binary, so that a test can set the clock exactly to a deadline."""
 OPTIONS = LogOptions(segment_bytes=1 << 20, cache_bytes=1 << 20, preallocate=False)
 WALL_MS = 1_700_000_000_000
 
 
 class FakeCore:
-    """One member ``n1``. ``sent`` is what left, ``delivered`` what the engine was told."""
+    """The member ``n1``. ``sent`` records outgoing messages, and ``delivered`` the messages passed to the engine."""
 
     def __init__(self, peers=("n2", "n3"), *, term=1, leads=True):
         self.now = 128.0
@@ -26,7 +26,9 @@ class FakeCore:
         """Peers to which nothing can be sent."""
         self.delivered = []
         self.heard, self.counted = [], []
-        """Who was counted for check-quorum, and for which entries, since the lists were cleared."""
+        """The peers recorded for check-quorum, and the (peer, index) match updates, since the lists were last
+        cleared.
+        """
         self.log = Log.open("data/log", OPTIONS, memory())
         self.core = Core(
             "n1", tuple(peers), TIMING, self.log, None, self, lambda: self.now, lambda: WALL_MS, Random(1)
@@ -47,7 +49,7 @@ class FakeCore:
         return True
 
     def take(self, peer=None):
-        """What was sent since the last call (to ``peer``), in order."""
+        """Remove and return the messages sent since the last call (only those to ``peer``, if given), in order."""
         taken = [(to, message) for to, message in self.sent if peer in {None, to}]
         self.sent = [one for one in self.sent if one not in taken]
         return [message for _, message in taken] if peer else taken
@@ -70,7 +72,7 @@ class FakeCore:
 
 
 def memory():
-    """A disk that loses nothing."""
+    """Return an in-memory disk."""
     disk = Disk(Random(1))
     disk.make_dir("data")
     return disk

@@ -1,4 +1,4 @@
-"""Members with links on real sockets that note what they report, and a dialler that is free to lie."""
+"""Test members with links on real sockets that record their events, and a dialler that can send false handshakes."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ SECRET = b"secret"
 WAIT_S = 20
 LARGE_BYTES = 32 * 1024 * 1024
 NESTED = b"[" * 2000 + b"]" * 2000
-"""Too deep for json until Python 3.12; since 3.13 it is a list, and no object."""
+"""Nested too deeply for json up to Python 3.12. From 3.13 it parses as a list, which is not an object."""
 
 
 def on_loop(test):
-    """Run a coroutine as a test, and fail it when something that must happen does not."""
+    """Run a coroutine as a test, with a timeout."""
 
     @wraps(test)
     def run(*args, **kwargs):
@@ -35,7 +35,7 @@ def on_loop(test):
 
 
 class Changes:
-    """Notes what happens, and lets a test wait until its condition holds."""
+    """Lets a test wait until a condition holds, re-checking it after each event."""
 
     def __init__(self):
         self._changed = asyncio.Event()
@@ -50,13 +50,13 @@ class Changes:
 
 
 class Gate:
-    """Admits everybody but those in ``verdicts`` (by disk)."""
+    """Admits every peer whose disk id is not in ``verdicts``."""
 
     def __init__(self):
         self.verdicts, self.refusals, self.seen, self.standing = {}, [], [], 7
 
     def greet(self, peer, disk, address, index, former):
-        assert index in {0, 7}  # what the other one said, or nothing
+        assert index in {0, 7}  # the peer's reported index, or 0 if it sent none
         verdict = self.verdicts.get(disk, "")
         if not verdict:
             self.seen.append((peer, disk, address, *former))
@@ -67,7 +67,7 @@ class Gate:
 
 
 class Member:
-    """Links of one node, with everything they report."""
+    """The links of one node, with a record of all their events."""
 
     def __init__(self, node_id, addresses, *, cluster="c1", boot="", secret=SECRET):
         self.changes = Changes()
@@ -119,7 +119,7 @@ class Member:
 
 @contextlib.asynccontextmanager
 async def members(*them):
-    """Start them one after the other on ports of the system's choice."""
+    """Start the members one after another, on ephemeral ports."""
     try:
         for one in them:
             await one.links.start(LOOPBACK, 0)
@@ -130,12 +130,12 @@ async def members(*them):
 
 
 def acceptor(**options):
-    """A member that knows n2 but can never reach it."""
+    """Return a member that knows n2 but can never reach it."""
     return Member("n1", {"n2": NOBODY}, **options)
 
 
 class Dialler:
-    """The dialling side of the handshake, written from its description and free to lie."""
+    """An independent implementation of the dialler's handshake, whose fields a test can falsify."""
 
     def __init__(self, port, secret=SECRET, **lies):
         self.port, self.secret = port, secret
@@ -181,7 +181,7 @@ def frame(message):
 
 @contextlib.asynccontextmanager
 async def pair(*, secrets=(SECRET, SECRET), **second):
-    """Two members that dial each other, and where n1 looks for n2. The ports are known when both listen."""
+    """Yield two members that dial each other, and n1's address map for n2, filled in once both are listening."""
     to_first, to_second = {"n1": NOBODY}, {"n2": NOBODY}
     one, other = Member("n1", to_second, secret=secrets[0]), Member("n2", to_first, secret=secrets[1], **second)
     async with members(one, other):

@@ -1,4 +1,4 @@
-"""A small log, and what is in it: for tests of several files."""
+"""Shared helpers that fill and read a log with small segments."""
 
 from __future__ import annotations
 

@@ -64,7 +64,7 @@ def test_a_failure_names_its_command(answers_all, groups, at_once, stepwise):
         assert (failure.value.index, failure.value.position, machine.index) == (1, expected, 0)
 
 
-def test_an_entry_of_a_newer_version_is_no_failure_that_could_be_aborted():
+def test_an_entry_of_a_newer_version_is_not_an_abortable_failure():
     with pytest.raises(InvariantError, match="upgrade"):
         StateMachine().apply(1, header(NOW, LATEST + 1))
 
@@ -97,7 +97,7 @@ def test_the_quarantine_widens_with_each_abort_and_ends_by_itself():
     assert not any(refused(machine, line, NOW + DURATION_MS) for line in lines)
 
 
-def test_one_failing_script_does_not_take_the_others_with_it():
+def test_one_failing_script_does_not_quarantine_the_others():
     machine = StateMachine()
     for key in "abc":
         abort(machine, f"EVAL return(1) 1 {key}")

@@ -1,4 +1,4 @@
-"""The follower's side of replication: what a heartbeat without a log position does."""
+"""How a follower handles heartbeats, which carry no log position."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ def test_a_heartbeat_moves_the_commit_index_forward_only_and_within_the_log(told
     assert "entries" not in delivered
 
 
-def test_the_answer_to_a_heartbeat_acknowledges_nothing_and_does_not_wait_for_the_disk():
+def test_a_heartbeat_reply_acknowledges_nothing_and_does_not_wait_for_the_disk():
     follower = Follower()
     follower.write(3, durable=False)
     assert follower.heartbeat(9) == [AppendReply(3, 7, 5, reset=False, success=False)]
 
 
-def test_a_heartbeat_of_an_older_term_is_told_the_newer_one_and_followed_by_nobody():
+def test_a_heartbeat_of_an_older_term_gets_a_term_notice_and_is_ignored():
     follower = Follower()
     assert follower.heartbeat(9, term=2) == [TermNotice(3)]
     assert follower.delivered == []

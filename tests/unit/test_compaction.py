@@ -1,4 +1,4 @@
-"""What the log keeps: each reason within its bound, and no follower holds it for ever."""
+"""Log retention: each hold stays within its limit, and no follower retains the log indefinitely."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def policy(**fields):
     return Compaction(**({"log_bytes": 0, "entries": 1 << 40, "retain_bytes": 0, "hold_bytes": 0} | fields))
 
 
-def test_without_a_reason_nothing_is_kept():
+def test_without_a_hold_nothing_is_retained():
     *_, kept, _ = retention(policy())
     assert kept.first_kept() == 101
 
@@ -53,7 +53,7 @@ def test_a_tail_is_kept_by_bytes(size, first):
         assert kept.first_kept() == first
 
 
-def test_the_snapshot_before_the_newest_can_serve_in_its_place():
+def test_the_log_after_the_previous_snapshot_is_retained_as_a_fallback():
     *_, kept, _ = retention(policy(log_bytes=1 << 30), previous=60, newest=90)
     assert kept.first_kept() == 59, "the engine wants the entry before the snapshot's last, too"
 
@@ -64,7 +64,7 @@ def test_what_the_slowest_live_follower_lacks_is_kept_within_the_bound():
     assert kept.first_kept() == 70, "its last entry is compared with the next append"
     replication.progress["n3"].match_index = 20
     assert kept.first_kept() == 51, "so far and no further"
-    replication.progress["n3"].match_index = 0  # unknown in this term: it is being asked
+    replication.progress["n3"].match_index = 0  # unknown in this term: the follower is being probed
     replication.progress["n3"].next_index = 61
     assert kept.first_kept() == 60
     fake.now += LIVE_S + 1
@@ -75,13 +75,13 @@ def test_what_the_slowest_live_follower_lacks_is_kept_within_the_bound():
     assert kept.first_kept() == 101, "only a leader knows what followers have"
 
 
-def test_what_follows_a_snapshot_on_its_way_is_kept():
+def test_entries_after_a_snapshot_in_transfer_are_retained():
     _, replication, kept, _ = retention(policy(hold_bytes=1 << 30), newest=80)
     replication.progress["n2"].needs_snapshot = True
     assert kept.first_kept() == 80
 
 
-def test_reasons_are_added_replaced_and_taken_away():
+def test_holds_are_added_replaced_and_released():
     *_, kept, _ = retention(policy())
     kept.hold("archive", lambda: 40, 1 << 30)
     assert kept.first_kept() == 40
@@ -132,8 +132,8 @@ def test_bytes_and_positions_agree_over_segments_truncation_and_compaction(sizes
 
 
 @pytest.mark.parametrize(("failed", "rests", "asks"), [(False, False, 0), (True, True, 0), (True, False, 1)])
-def test_a_snapshot_that_failed_is_asked_for_again_however_short_the_log_is(failed, rests, asks):
-    """A full disk asked for it, say: nothing grows there any more, and only a snapshot makes room."""
+def test_a_failed_snapshot_is_retried_however_short_the_log_is(failed, rests, asks):
+    """On a full disk, for example, the log stops growing and only a snapshot can free space."""
     _, _, keeper, asked = retention(policy(log_bytes=1 << 30), failed=failed, rests=rests)
     keeper.tick()
     assert len(asked) == asks

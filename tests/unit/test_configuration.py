@@ -1,4 +1,4 @@
-"""Configurations: what a change may do to majorities, what is refused, and the bytes of them."""
+"""Cluster configurations: majority overlap across changes, refused changes, and the encoding."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ configurations = st.builds(
     st.integers(0, 2**63),
     st.lists(words, max_size=5).map(tuple),
 )
-"""Any that can be written down, sensible or not."""
+"""Any encodable configuration, valid or not."""
 
 
 def majorities(configuration: Configuration) -> list[set[str]]:
-    """The smallest ones; every other contains one of them."""
+    """Return the minimal majorities. Every other majority contains one of them."""
     voters = configuration.voters
     return [set(chosen) for chosen in combinations(voters, len(voters) // 2 + 1)]
 
@@ -64,7 +64,7 @@ def refusal(configuration: Configuration, change: Change) -> str:
     return caught.value.message
 
 
-# ------------------------------------------------------------------ what holds after any changes
+# ------------------------------------------------------------------ invariants of all changes
 @given(st.sets(ids, min_size=1, max_size=5), st.lists(changes, max_size=25))
 def test_majorities_of_successive_configurations_share_a_voter(first, asked):
     before = Configuration.of(first)
@@ -80,7 +80,7 @@ def test_majorities_of_successive_configurations_share_a_voter(first, asked):
 
 
 def check(before: Configuration, after: Configuration) -> None:
-    """A configuration that a change made: somebody votes, each id and address is there once, disks are forgotten never."""
+    """Assert the invariants of a changed configuration: it has a voter, ids are unique, and no disk id is forgotten."""
     assert after.voters
     assert list(after.ids) == sorted(set(after.ids))
     assert not any(one.voter and (one.promote or one.replaces) for one in after.members)
@@ -94,7 +94,7 @@ def check(before: Configuration, after: Configuration) -> None:
 
 
 @given(configurations, changes)
-def test_a_change_leaves_the_configuration_it_began_with_as_it_was(configuration, change):
+def test_a_change_does_not_mutate_the_original_configuration(configuration, change):
     before = replace(configuration)
     try:
         changed = configuration.changed(change)
@@ -106,7 +106,7 @@ def test_a_change_leaves_the_configuration_it_began_with_as_it_was(configuration
 
 
 # ------------------------------------------------------------------ one change after the other
-def test_a_new_member_is_a_learner_that_is_to_vote_in_the_place_of_another_one():
+def test_a_replacement_member_starts_as_a_learner():
     added = trio().changed(Add("n4", "db4:1", replaces="n3"))
     assert added.voters == ("n1", "n2", "n3")
     assert added.get("n4") == Member("n4", "db4:1", voter=False, promote=True, replaces="n3")
@@ -121,14 +121,14 @@ def test_a_member_without_a_known_disk_leaves_none_behind():
     assert Configuration.of(["n1", "n2"]).changed(Remove("n2")).removed == ()
 
 
-def test_so_many_disks_are_remembered_and_the_oldest_are_forgotten_first():
+def test_removed_disks_are_bounded_and_the_oldest_are_forgotten_first():
     full = replace(trio(), removed=tuple(f"old-{number}" for number in range(REMOVED_MAX)))
     removed = full.changed(Remove("n3")).removed
     assert len(removed) == REMOVED_MAX
     assert (removed[0], removed[-1]) == ("old-1", "disk-3")
 
 
-def test_a_disk_is_written_down_once_and_an_address_whenever_it_is_another():
+def test_a_disk_id_is_registered_once_and_an_address_on_every_change():
     met = (("n1", "disk-other", "db9:1"), ("n9", "disk-9", "db9:9"))
     registered = trio().changed(Register(met))
     assert registered.get("n1") == Member("n1", "db9:1", "disk-1")
@@ -143,14 +143,14 @@ def test_a_disk_is_written_down_once_and_an_address_whenever_it_is_another():
         (Add("", "db4:1"), "a node needs an id"),
         (Add("n3", "db4:1"), "n3 is a member already (a voter); remove it first, or add another id"),
         (Add("n4", "db3:1"), "db3:1 is the address of n3; each member needs its own"),
-        (Add("n4", "db4:1", replaces="n9"), "n9, which is to be replaced, is no member: n1, n2, n3"),
+        (Add("n4", "db4:1", replaces="n9"), "n9, which is to be replaced, is not a member: n1, n2, n3"),
         (Add("n4", "db4:1", promote=False, replaces="n3"), "a member that replaces another one has to become a voter"),
-        (Remove("n9"), "n9 is no member; the members are: n1, n2, n3"),
-        (Promote("n9"), "n9 is no member; the members are: n1, n2, n3"),
+        (Remove("n9"), "n9 is not a member; the members are: n1, n2, n3"),
+        (Promote("n9"), "n9 is not a member; the members are: n1, n2, n3"),
         (Promote("n3"), "n3 is a voter already"),
     ],
 )
-def test_what_cannot_be_is_refused(change, message):
+def test_invalid_changes_are_refused(change, message):
     assert refusal(trio(), change) == message
 
 
@@ -165,21 +165,21 @@ def test_a_learner_is_not_added_twice():
     assert "n4 is a member already (a learner)" in refusal(added, Add("n4", "db5:1"))
 
 
-def test_there_are_most_members_and_most_voters():
+def test_members_and_voters_are_limited():
     crowd = Configuration.of(Member(f"m{number:02}", voter=number < VOTERS_MAX) for number in range(MEMBERS_MAX))
-    assert refusal(crowd, Add("n1", "")) == f"{MEMBERS_MAX} members are the most; remove one first"
+    assert refusal(crowd, Add("n1", "")) == f"at most {MEMBERS_MAX} members are allowed; remove one first"
     learner = f"m{VOTERS_MAX}"
-    assert refusal(crowd, Promote(learner)) == f"{VOTERS_MAX} voters are the most; remove one first"
+    assert refusal(crowd, Promote(learner)) == f"at most {VOTERS_MAX} voters are allowed; remove one first"
     assert learner in crowd.changed(Remove("m00")).changed(Promote(learner)).voters
 
 
-def test_two_members_of_unknown_address_are_no_contradiction():
+def test_two_members_without_an_address_do_not_conflict():
     assert Configuration.of(["n1"]).changed(Add("n2", "")).ids == ("n1", "n2")
 
 
 # ------------------------------------------------------------------ bytes
 @given(configurations)
-def test_what_is_encoded_is_decoded_with_the_index_of_its_entry(configuration):
+def test_a_configuration_round_trips_with_the_index_of_its_entry(configuration):
     payload = configuration.encode()
     assert payload[0] == CONFIGURATION
     assert Configuration.decode(payload, configuration.index) == configuration
@@ -192,7 +192,7 @@ def test_equal_configurations_have_equal_bytes_on_every_node():
 
 
 @given(configurations, st.binary(max_size=20))
-def test_what_a_snapshot_carries_beside_the_state_is_taken_apart_again(configuration, payload):
+def test_snapshot_metadata_round_trips(configuration, payload):
     assert unwrap(wrap(configuration, payload)) == (configuration, payload)
 
 
@@ -215,13 +215,13 @@ def test_an_older_snapshot_holds_the_payload_alone(payload):
         bytes([CONFIGURATION]) + b"[" * 100_000,
     ],
 )
-def test_other_bytes_are_no_configuration(payload):
-    with pytest.raises(InvariantError, match="entry 7 is no configuration"):
+def test_malformed_payloads_are_rejected(payload):
+    with pytest.raises(InvariantError, match="entry 7 is not a configuration"):
         Configuration.decode(payload, 7)
 
 
 @given(st.binary(max_size=60))
-def test_no_bytes_raise_anything_else(garbage):
+def test_arbitrary_bytes_raise_only_invariant_error(garbage):
     for payload in (garbage, bytes([CONFIGURATION]) + garbage):
         try:
             Configuration.decode(payload, 1)
@@ -232,7 +232,7 @@ def test_no_bytes_raise_anything_else(garbage):
 @given(
     st.lists(st.sampled_from(["n1", "n2", "n3", "n4"]), unique=True), st.lists(st.text("ab", min_size=1, max_size=9))
 )
-def test_alone_keeps_one_voter_and_remembers_every_other_disk(ids, removed):
+def test_with_sole_member_keeps_one_voter_and_removes_every_other_disk(ids, removed):
     group = Configuration(tuple(Member(one, one + ":1", "disk-" + one) for one in sorted(ids)), 7, tuple(removed))
     left = group.alone("n1", "disk-n1")
     assert left.members == (Member("n1", "n1:1" if "n1" in ids else "", "disk-n1"),)
@@ -240,7 +240,7 @@ def test_alone_keeps_one_voter_and_remembers_every_other_disk(ids, removed):
     assert Configuration.decode(left.encode(), 9).members == left.members
 
 
-def test_alone_forgets_the_oldest_removed_disks_first():
+def test_with_sole_member_forgets_the_oldest_removed_disks_first():
     group = Configuration((Member("n1", "", "d1"), Member("n2", "", "d2")), 7, tuple(map(str, range(REMOVED_MAX))))
     left = group.alone("n1", "d1")
     assert len(left.removed) == REMOVED_MAX

@@ -1,4 +1,4 @@
-"""COMPACT's cut: everything that the snapshot covers goes, but for what a live follower lacks."""
+"""COMPACT deletes every entry that the snapshot covers, except those that a live follower lacks."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def trio():
         yield Trio(stack)
 
 
-def test_all_that_the_snapshot_covers_goes(trio):
+def test_entries_that_the_snapshot_covers_are_deleted(trio):
     trio.run("partition n1 n2 | n3")
     trio.write(5)
     trio.run("snapshot n1", "settle n1 n2", "advance n1 61000", "settle n1 n2")
@@ -50,10 +50,10 @@ def test_all_that_the_snapshot_covers_goes(trio):
     assert trio.replica("n3").core.applied == trio.replica().core.applied  # by the snapshot
 
 
-def test_what_a_live_follower_lacks_stays(trio):
+def test_entries_that_a_live_follower_lacks_are_retained(trio):
     trio.run("partition n1 n2 | n3")
     retention = trio.replica().retention
-    retention.hold("followers", retention._slowest_follower, 1 << 20)  # the stage's profile allows it no byte
+    retention.hold("followers", retention._slowest_follower, 1 << 20)  # the scripted profile's limit for this hold is 0
     held = trio.replica().replication.progress["n3"].match_index
     trio.write(5)
     trio.run("snapshot n1", "settle n1 n2")
@@ -65,8 +65,8 @@ def test_what_a_live_follower_lacks_stays(trio):
     assert trio.replica("n3").snapshots.receiver.installed_total == 0
 
 
-def test_what_another_reason_holds_stays(trio):
-    """The archive's, say."""
+def test_entries_under_another_hold_are_retained(trio):
+    """The archive's hold is an example."""
     trio.write(5)
     trio.run("settle", "snapshot n1", "settle")
     trio.replica().retention.hold("archive", lambda: 4, 1 << 20)

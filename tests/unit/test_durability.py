@@ -1,4 +1,6 @@
-"""Who waits for the log gets what it waits for, from the log's thread or from the loop, and never too early."""
+"""Replies and acknowledgements are released once the log is durable, by the sync thread or the event loop, never
+earlier.
+"""
 
 from __future__ import annotations
 
@@ -31,12 +33,12 @@ def leader():
     return made
 
 
-def test_an_answer_about_what_is_durable_leaves_at_once_and_waits_for_nothing(follower):
+def test_a_reply_about_durable_entries_is_sent_immediately(follower):
     assert follower.durability.reply("n2", REPLY)
     assert follower.take("n2") == [REPLY]
 
 
-def test_an_answer_is_held_back_until_the_log_has_what_it_covers(follower, monkeypatch):
+def test_a_reply_is_held_until_its_entries_are_durable(follower, monkeypatch):
     monkeypatch.setattr(follower.log, "request_sync", lambda: None)
     follower.write(1, durable=False)
     follower.durability.reply("n2", REPLY)
@@ -48,7 +50,7 @@ def test_an_answer_is_held_back_until_the_log_has_what_it_covers(follower, monke
     assert follower.take("n2") == [REPLY]
 
 
-def test_the_logs_thread_lets_go_only_what_is_durable_and_of_this_term(follower, monkeypatch):
+def test_the_sync_thread_releases_only_durable_replies_of_this_term(follower, monkeypatch):
     monkeypatch.setattr(follower.log, "request_sync", lambda: None)
     old, new = replace(REPLY, term=0), replace(REPLY, sequence=9)
     follower.write(1, durable=False)
@@ -63,7 +65,7 @@ def test_the_logs_thread_lets_go_only_what_is_durable_and_of_this_term(follower,
     assert follower.take("n2") == [REPLY]
 
 
-def test_what_the_logs_thread_cannot_send_the_loop_sends(follower, monkeypatch):
+def test_the_event_loop_sends_replies_that_the_sync_thread_cannot(follower, monkeypatch):
     monkeypatch.setattr(follower.log, "request_sync", lambda: None)
     follower.write(1, durable=False)
     follower.durability.reply("n2", REPLY)
@@ -74,7 +76,7 @@ def test_what_the_logs_thread_cannot_send_the_loop_sends(follower, monkeypatch):
     assert follower.durability.let_go(lambda _peer, _message: False), "nothing is left"
 
 
-def test_an_acknowledgement_beyond_what_is_durable_here_awaits_the_disk(leader):
+def test_an_acknowledgement_beyond_the_local_durable_index_awaits_the_disk(leader):
     leader.durability.acknowledged("n2", 2)
     assert (leader.counted, leader.core.awaits_disk) == ([("n2", 2)], False)
     leader.durability.acknowledged("n2", 3)
@@ -84,8 +86,8 @@ def test_an_acknowledgement_beyond_what_is_durable_here_awaits_the_disk(leader):
     assert (leader.counted[-1], leader.durability.awaits_disk) == (("n2", 3), False)
 
 
-def test_a_round_that_ends_just_before_it_was_to_be_told_counts_all_the_same(leader, monkeypatch):
-    """The log's thread saw that nobody waits. It has said before how far it is."""
+def test_a_sync_that_finishes_just_before_the_flag_is_set_still_counts(leader, monkeypatch):
+    """The sync thread saw no waiter, but it had already published its durable index."""
     looks = iter([2, 3])
     monkeypatch.setattr(Log, "durable_index", property(lambda _log: next(looks)))
     leader.durability.acknowledged("n2", 3)

@@ -1,4 +1,4 @@
-"""A leader elected with many entries of earlier terms commits them with its first own one, without reading each."""
+"""A leader elected with many entries of earlier terms commits them with its no-op entry, without reading each."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Machine:
         self.applied += 1
 
     dump = load = stage = adopt = None
-    """Nobody takes a snapshot here."""
+    """Unused, because these tests take no snapshots."""
 
 
 @pytest.fixture
@@ -73,6 +73,6 @@ def test_each_entry_is_read_once_to_apply_it(replica):
         replica.tick()
         most = max(most, log.reads - before)
     assert (replica.core.applied, replica.core.halted) == (log.last_index, "")
-    assert machine.applied == ENTRIES - 1  # the engine takes a log's first entry for its own no-op
+    assert machine.applied == ENTRIES - 1  # the engine treats a log's first entry as its own no-op
     assert log.reads < ENTRIES * 1.2
-    assert most < 200  # a tick is short, the one in which the leader is elected too
+    assert most < 200  # every tick is short, including the one that elects the leader

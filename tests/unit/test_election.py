@@ -1,4 +1,4 @@
-"""What a node knows of its leader: until when the one that it heard is the one that leads."""
+"""When a node considers its leader timed out."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def silence(fake, election, seconds):
     return election.misses_leader
 
 
-def test_a_leader_is_missed_after_the_longest_election_timeout_and_no_more_once_it_is_heard():
+def test_a_leader_times_out_after_the_longest_election_timeout_until_the_next_contact():
     fake, election = follower()
     for _ in range(2):
         election.heard_leader()
@@ -29,7 +29,7 @@ def test_a_leader_is_missed_after_the_longest_election_timeout_and_no_more_once_
     assert not election.misses_leader
 
 
-def test_so_does_a_learner_which_never_campaigns():
+def test_a_learner_detects_the_timeout_but_never_campaigns():
     fake, election = follower(voter=False)
     election.heard_leader()
     assert silence(fake, election, TIMING.election_max_s)

@@ -1,4 +1,4 @@
-"""When a member says that it is hopeless to wait for a leader: in the minority, after a while, and never before it knew one."""
+"""A node counts as isolated after a while in the minority, and never before it has known a leader."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Member:
 
 
 @pytest.mark.parametrize(("others", "left"), [("bc", ""), ("bcde", "b"), ("b", ""), ("bcd", "b")])
-def test_a_minority_gives_up_after_a_while_and_hopes_again_when_others_are_back(others, left):
+def test_a_minority_becomes_isolated_after_a_while_and_recovers_when_peers_return(others, left):
     member = Member(others)
     member.look(leader="b")
     member.alive &= set(left)
@@ -47,7 +47,7 @@ def test_a_majority_without_a_leader_waits_for_the_election(others, left):
     assert not member.isolation.hopeless
 
 
-def test_a_node_that_starts_first_waits_for_the_others():
+def test_a_node_that_starts_first_waits_for_its_peers():
     member = Member("bc")
     member.alive.clear()
     member.look()
@@ -55,7 +55,7 @@ def test_a_node_that_starts_first_waits_for_the_others():
     assert not member.isolation.hopeless
 
 
-def test_patience_lasts_for_an_election():
+def test_a_longer_election_timeout_delays_isolation():
     member = Member("bc", election_s=5.0)
     member.look(leader="b")
     member.alive.clear()

@@ -76,7 +76,7 @@ def test_a_gap_is_refused():
     assert len(journal) == 3
 
 
-def test_entries_from_a_position_on_are_removed_and_others_take_their_place():
+def test_truncated_entries_can_be_replaced():
     journal = journal_of(count=10, first=5)
     journal.deleteEntriesFrom(7)
     assert journal[-1] == entry(11)
@@ -86,7 +86,7 @@ def test_entries_from_a_position_on_are_removed_and_others_take_their_place():
     assert journal[-1] == (b"new", 12, 9)
 
 
-def test_the_first_entry_is_the_one_of_now_after_any_change():
+def test_the_cached_first_entry_is_current_after_any_change():
     journal = journal_of(count=5)
     assert journal[0] == entry(1)
     journal.deleteEntriesFrom(0)
@@ -160,7 +160,7 @@ def test_terms_never_go_back_in_the_log():
     assert len(journal) == 20
 
 
-def test_nothing_committed_is_cut():
+def test_committed_entries_are_never_truncated():
     journal = journal_of(count=20)
     journal.committed = lambda: 15
     with pytest.raises(InvariantError, match="entry 15 would be cut off the log, and 15 is committed"):

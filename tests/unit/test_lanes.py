@@ -1,4 +1,4 @@
-"""The two lanes of a link: what is urgent overtakes, what is large keeps its order, and what is queued is bounded."""
+"""The two lanes of a link: urgent frames overtake, bulk frames keep their order, and queues are bounded."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Pipe:
         self.room -= size
 
     def drain(self, size):
-        """The other side reads."""
+        """Simulate the peer reading ``size`` bytes."""
         self.room += size
         self._take()
         if self.paused and len(self.buffer) <= self.low:
@@ -76,7 +76,7 @@ class Pipe:
 
 
 class Loop:
-    """Runs what is to run soon when the test says so."""
+    """A fake event loop that runs scheduled callbacks on demand."""
 
     def __init__(self):
         self.soon = []
@@ -109,7 +109,7 @@ def outbound(room=0):
 
 
 def arrived(pipe):
-    """Messages that came out at the other side, in order."""
+    """Return the messages that reached the peer, in order."""
     return FrameReader().feed(bytes(pipe.taken))
 
 
@@ -137,7 +137,7 @@ def test_on_an_idle_link_small_frames_are_written_at_once_each_with_one_write(lo
 
 
 @pytest.mark.parametrize("urgent", [Heartbeat(1, 2, 3), Vote(1), append()], ids=lambda one: type(one).__name__)
-def test_what_is_urgent_waits_for_two_fragments_at_most(loop, urgent):
+def test_an_urgent_frame_waits_for_two_fragments_at_most(loop, urgent):
     link, pipe = outbound()
     assert link.send(Application(LARGE))
     assert link.send(urgent)
@@ -148,7 +148,7 @@ def test_what_is_urgent_waits_for_two_fragments_at_most(loop, urgent):
     assert arrived(pipe) == [urgent, Application(LARGE)]
 
 
-def test_what_is_urgent_does_not_wait_for_small_bulk_frames_either(loop):
+def test_an_urgent_frame_does_not_wait_for_small_bulk_frames_either(loop):
     link, pipe = outbound()
     bulk = [Application(b"%9d" % at + SMALL) for at in range(5000)]
     assert all(link.send(one) for one in bulk)
@@ -204,7 +204,7 @@ def test_each_lane_keeps_its_order_whatever_happens(steps, read_bytes):
     assert link.direct
 
 
-def test_a_link_as_fast_as_memory_leaves_turns_to_others(loop):
+def test_a_very_fast_link_yields_to_the_event_loop(loop):
     link, pipe = outbound(room=1 << 30)
     assert link.send(Application(b"x" * (3 * FRAGMENTS_A_TURN * FRAGMENT_BYTES)))
     assert pipe.writes == FRAGMENTS_A_TURN
@@ -213,8 +213,8 @@ def test_a_link_as_fast_as_memory_leaves_turns_to_others(loop):
     assert arrived(pipe)[0] == Vote(1)
 
 
-# ------------------------------------------------------------------ bounds and ends
-def test_bulk_above_the_bound_is_refused_and_what_is_urgent_is_not(loop, monkeypatch):
+# ------------------------------------------------------------------ limits and closing
+def test_bulk_above_the_limit_is_refused_and_urgent_frames_are_not(loop, monkeypatch):
     monkeypatch.setattr(lanes_module, "BUFFER_BYTES_MAX", 20 * FRAGMENT_BYTES)
     link, pipe = outbound()
     accepted = 0
@@ -229,7 +229,7 @@ def test_bulk_above_the_bound_is_refused_and_what_is_urgent_is_not(loop, monkeyp
     assert link.send(Application(SMALL))
 
 
-def test_answers_find_room_beside_a_large_entry_up_to_a_bound_of_their_own(loop, monkeypatch):
+def test_replies_have_a_higher_limit_than_other_bulk_frames(loop, monkeypatch):
     monkeypatch.setattr(lanes_module, "BUFFER_BYTES_MAX", 20 * FRAGMENT_BYTES)
     link, pipe = outbound()
     assert link.send(append(b"x" * (21 * FRAGMENT_BYTES)))
@@ -243,7 +243,7 @@ def test_answers_find_room_beside_a_large_entry_up_to_a_bound_of_their_own(loop,
     assert len(arrived(pipe)) == 1 + answers
 
 
-def test_what_is_urgent_is_bounded_too(loop, monkeypatch):
+def test_urgent_frames_are_bounded_too(loop, monkeypatch):
     monkeypatch.setattr(lanes_module, "BUFFER_BYTES_MAX", 1000)
     link, pipe = outbound()
     while link.send(Vote(1)):
@@ -252,7 +252,7 @@ def test_what_is_urgent_is_bounded_too(loop, monkeypatch):
     assert link.send(Vote(1))
 
 
-def test_a_link_that_ends_drops_what_is_queued(loop):
+def test_a_closed_link_drops_its_queue(loop):
     link, pipe = outbound()
     assert link.send(Application(LARGE))
     assert link.queued_bytes
@@ -264,7 +264,7 @@ def test_a_link_that_ends_drops_what_is_queued(loop):
     link.resume_writing()
 
 
-def test_a_link_that_ends_between_two_turns_writes_nothing_more(loop):
+def test_a_link_that_closes_between_two_iterations_writes_nothing_more(loop):
     link, pipe = outbound(room=1 << 30)
     assert link.send(Application(b"x" * (3 * FRAGMENTS_A_TURN * FRAGMENT_BYTES)))
     pipe.closing = True
@@ -273,7 +273,7 @@ def test_a_link_that_ends_between_two_turns_writes_nothing_more(loop):
     assert not loop.turn()
 
 
-def test_a_connection_that_has_ended_already_is_not_taken_over(loop):
+def test_a_closed_connection_is_not_taken_over(loop):
     writer = SimpleNamespace(transport=Pipe(0), get_extra_info=lambda _name: None)
     with pytest.raises(ConnectionResetError):
         Outbound(SimpleNamespace(at_eof=lambda: True), writer)

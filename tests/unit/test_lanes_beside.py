@@ -1,4 +1,4 @@
-"""The log's thread writes to the connection on which the event loop writes, too: no frame gets into another one."""
+"""The log's sync thread and the event loop write to the same connection without interleaving frames."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from tests.certified import node_tls
 
 LOOPS = pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 BULK = 400
-"""Frames of the loop; every eighth is larger than a fragment."""
+"""The number of frames that the event loop sends. Every eighth is larger than a fragment."""
 
 
 class Far:
-    """The other end: reads in small pieces, with rests, so that the connection fills up again and again."""
+    """The receiving peer. Reads in small pieces with pauses, so that the connection fills up repeatedly."""
 
     def __init__(self, *, reads: bool = True, tls=None):
         self.tls = tls
@@ -106,7 +106,7 @@ def test_frames_of_two_threads_arrive_whole_and_each_threads_in_order(new_loop, 
 
 
 @LOOPS
-def test_what_the_connection_does_not_take_is_left_to_the_loop(new_loop):
+def test_a_thread_write_to_a_full_or_closed_connection_is_left_to_the_event_loop(new_loop):
     far = Far(reads=False)
 
     async def run():
@@ -125,7 +125,7 @@ def test_what_the_connection_does_not_take_is_left_to_the_loop(new_loop):
 
 
 @LOOPS
-def test_the_loop_writes_the_rest_of_a_frame_of_which_the_kernel_took_a_part(new_loop):
+def test_the_event_loop_writes_the_rest_of_a_partially_sent_frame(new_loop):
     far = Far()
 
     class Narrow:

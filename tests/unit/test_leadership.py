@@ -1,4 +1,4 @@
-"""Handing leadership over: whom a leader chooses, when it gives the word, and what whoever asked is told."""
+"""Leadership transfer: the choice of target, when TimeoutNow is sent, and the result that the caller gets."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ class Leader(FakeCore):
 
     def give_up(self):
         self.leases_given_up += 1
-        assert not self.words(), "the lease ends before the word is given"
+        assert not self.words(), "the lease ends before TimeoutNow is sent"
 
     def hold(self, peer, index):
-        """``peer`` answers, and holds entries up to ``index``."""
+        """Make ``peer`` reachable, with match index ``index``."""
         self.replication.heard_from(peer)
         self.replication.progress[peer].match_index = index
 
@@ -61,15 +61,15 @@ def leader():
     return Leader()
 
 
-# ------------------------------------------------------------------ who
-def test_the_voter_that_holds_most_is_chosen_and_a_learner_never(leader):
+# ------------------------------------------------------------------ choosing the target
+def test_the_most_up_to_date_voter_is_chosen_and_never_a_learner(leader):
     leader.hold("n2", 5)
     leader.hold("n3", 4)
     leader.hold("n4", 6)
     assert leader.transfer.best_successor() == "n2"
 
 
-def test_a_voter_that_does_not_answer_is_not_chosen(leader):
+def test_an_unreachable_voter_is_not_chosen(leader):
     leader.now += TIMING.election_min_s
     leader.hold("n3", 1)
     assert leader.transfer.best_successor() == "n3"
@@ -80,8 +80,8 @@ def test_a_voter_that_does_not_answer_is_not_chosen(leader):
     assert leader.transfer.target == ""
 
 
-@pytest.mark.parametrize(("target", "why"), [("n4", "a learner"), ("n9", "no member")])
-def test_who_cannot_lead_is_refused(leader, target, why):
+@pytest.mark.parametrize(("target", "why"), [("n4", "a learner"), ("n9", "not a member")])
+def test_a_target_that_cannot_lead_is_refused(leader, target, why):
     leader.start(target)
     assert leader.codes == ["ERR"]
     assert why in leader.answers[0].message
@@ -89,19 +89,19 @@ def test_who_cannot_lead_is_refused(leader, target, why):
     assert leader.transfer.target == ""
 
 
-def test_a_leader_that_is_to_hand_over_to_itself_has_done_so(leader):
+def test_a_transfer_to_the_leader_itself_succeeds_immediately(leader):
     leader.start("n1")
     assert leader.answers == [None]
 
 
-def test_only_a_leader_hands_over(leader):
+def test_only_a_leader_can_transfer_leadership(leader):
     leader.change_term(4, leads=False, leader="n2")
     leader.start("n2")
     assert leader.codes == ["CLUSTERDOWN"]
 
 
-# ------------------------------------------------------------------ when
-def test_the_word_is_given_at_once_when_the_target_holds_everything(leader):
+# ------------------------------------------------------------------ sending TimeoutNow
+def test_timeout_now_is_sent_immediately_when_the_target_has_the_whole_log(leader):
     leader.start("n2")
     assert leader.tick() == ["n2"]
     assert leader.leases_given_up == 1
@@ -109,7 +109,7 @@ def test_the_word_is_given_at_once_when_the_target_holds_everything(leader):
 
 
 @pytest.mark.parametrize(("match", "committed"), [(4, 4), (5, 4), (4, 5)])
-def test_it_is_not_given_before_the_target_holds_everything_and_all_is_committed(leader, match, committed):
+def test_timeout_now_waits_until_the_target_has_the_whole_log_and_it_is_committed(leader, match, committed):
     leader.commit(committed)
     leader.hold("n2", match)
     leader.start("n2")
@@ -120,7 +120,7 @@ def test_it_is_not_given_before_the_target_holds_everything_and_all_is_committed
     assert leader.tick() == ["n2"]
 
 
-def test_it_is_given_again_every_heartbeat_and_not_more_often(leader):
+def test_timeout_now_is_repeated_once_per_heartbeat(leader):
     leader.start("n2")
     leader.tick()
     leader.take()
@@ -129,7 +129,7 @@ def test_it_is_given_again_every_heartbeat_and_not_more_often(leader):
 
 
 # ------------------------------------------------------------------ how it ends
-def test_it_is_done_when_another_node_leads(leader):
+def test_a_transfer_completes_when_another_node_leads(leader):
     leader.start("n2")
     leader.tick()
     leader.change_term(4, leads=False, leader="n2")
@@ -138,7 +138,7 @@ def test_it_is_done_when_another_node_leads(leader):
     assert leader.transfer.target == ""
 
 
-def test_a_leader_that_stepped_down_waits_for_the_next_one_until_the_deadline_and_does_not_call_that_done(leader):
+def test_a_transfer_fails_if_no_new_leader_is_known_by_the_deadline(leader):
     leader.start("n2")
     leader.change_term(4, leads=False, leader="")
     leader.tick(TIMING.election_max_s)
@@ -161,7 +161,7 @@ def test_a_target_that_does_not_take_over_in_time_is_given_up(leader):
     assert leader.tick() == ["n3"]
 
 
-def test_a_node_that_stops_says_so(leader):
+def test_a_transfer_fails_when_the_node_halts(leader):
     leader.start("n2")
     leader.core.halt("the disk is full")
     leader.tick()
@@ -169,7 +169,7 @@ def test_a_node_that_stops_says_so(leader):
     assert leader.words() == []
 
 
-def test_all_who_ask_for_the_same_are_told_and_the_deadline_is_that_of_the_first(leader):
+def test_concurrent_requests_for_one_target_share_the_result_and_the_first_deadline(leader):
     leader.start("n2")
     leader.now += TIMING.election_max_s
     leader.start("n2")

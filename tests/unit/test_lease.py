@@ -1,4 +1,4 @@
-"""The lease: from when to when it holds, what ends it, and what voters must keep so that it may."""
+"""The leader lease: when it is valid, what ends it, and the voter behaviour that it relies on."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LENGTH_S = TIMING.election_min_s * (1 - DRIFT)
 
 
 def leader(*, after_s=0.0, read_lease=True):
-    """A leader whose first round is answered ``after_s`` after it was sent."""
+    """Return a leader whose first round is acknowledged ``after_s`` after it was sent."""
     member = Member()
     member.core.timing = replace(TIMING, read_lease=read_lease)
     member.barrier("first")
@@ -28,7 +28,7 @@ def leader(*, after_s=0.0, read_lease=True):
 
 
 def read_at_once(member):
-    """Whether a read is answered without a question; it leaves nothing behind."""
+    """Return whether a read completes without a probe round, and clear the recorded outcomes."""
     member.take()
     member.barrier("now")
     answered = bool(member.done)
@@ -44,15 +44,15 @@ def test_a_lease_counts_from_when_the_round_was_sent():
     assert not read_at_once(member)
 
 
-def test_without_the_setting_every_read_asks():
+def test_without_the_setting_every_read_needs_a_round():
     assert not read_at_once(leader(read_lease=False))
 
 
-def test_an_answer_that_comes_too_late_gives_no_lease():
+def test_a_late_acknowledgement_grants_no_lease():
     assert not read_at_once(leader(after_s=LENGTH_S))
 
 
-def test_a_read_that_finds_the_lease_ageing_sends_one_round_and_does_not_wait_for_it():
+def test_a_read_on_an_ageing_lease_starts_one_renewal_and_does_not_wait_for_it():
     member = leader()
     member.now += RENEW * LENGTH_S - 0.001
     member.barrier("young")
@@ -81,7 +81,7 @@ def test_a_read_in_a_lease_waits_for_what_is_committed_and_not_applied():
     assert member.outcomes == [("read", WALL_MS, None)]
 
 
-def test_followers_are_answered_under_the_lease_too():
+def test_follower_reads_are_served_under_the_lease_too():
     member = leader()
     member.reads.on_request("n3", ReadIndexRequest(77))
     assert member.take() == [("n3", ReadIndexReply(77, 3, WALL_MS))]
@@ -97,7 +97,7 @@ def test_followers_are_answered_under_the_lease_too():
     ],
     ids=["another term", "not the leader", "other voters", "halted"],
 )
-def test_what_ends_a_lease(end):
+def test_events_that_end_a_lease(end):
     member = leader()
     assert member.reads.lease.holds
     end(member)
@@ -116,7 +116,7 @@ def test_a_round_whose_voters_changed_meanwhile_gives_no_lease():
     assert not member.reads.lease.holds
 
 
-def test_after_a_transfer_was_asked_for_there_is_no_lease_in_that_term_and_one_in_the_next():
+def test_a_transfer_disables_the_lease_for_that_term_only():
     member = leader()
     member.reads.lease.give_up()
     assert not member.reads.lease.holds
@@ -134,7 +134,7 @@ def test_after_a_transfer_was_asked_for_there_is_no_lease_in_that_term_and_one_i
     assert member.reads.lease.holds
 
 
-# ------------------------------------------------------------------ what voters keep
+# ------------------------------------------------------------------ voter behaviour
 class Voter(FakeCore):
     """A follower of n2 in term 3."""
 
@@ -145,7 +145,7 @@ class Voter(FakeCore):
         self.election = ElectionGuard(self.core)
 
     def grants(self, term=4, *, transfer=False):
-        """Whether it grants a pre-vote and lets a request for a vote through."""
+        """Return whether the voter grants a pre-vote, and whether it passes a vote request to the engine."""
         self.take()
         self.delivered.clear()
         self.election.on_pre_vote("n3", PreVote(term, 9, 9))
@@ -153,7 +153,7 @@ class Voter(FakeCore):
         return [type(one) for _, one in self.take()] == [PreVoteGranted], bool(self.delivered)
 
 
-def test_a_voter_that_restarts_behaves_as_if_it_had_just_heard_its_leader():
+def test_a_restarted_voter_assumes_recent_leader_contact():
     voter = Voter()
     voter.now += TIMING.election_min_s - 0.001
     assert voter.grants() == (False, False)
@@ -161,11 +161,11 @@ def test_a_voter_that_restarts_behaves_as_if_it_had_just_heard_its_leader():
     assert voter.grants() == (True, True)
 
 
-def test_a_node_that_never_heard_anybody_need_not_wait():
+def test_a_node_with_an_empty_log_votes_immediately():
     assert Voter(entries=()).grants() == (True, True)
 
 
-def test_the_licence_of_a_transfer_is_for_the_next_term_only():
+def test_the_transfer_flag_applies_to_the_next_term_only():
     voter = Voter()
     voter.election.on_timeout_now("n2", TimeoutNow(3))
     for term, transfer in ((4, True), (5, False)):

@@ -1,4 +1,4 @@
-"""Who is refused a link between members, and told why."""
+"""Which peers the link handshake refuses, and the reasons that it reports."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from tests.unit.linked import (
     ids=str,
 )  # fmt: skip
 @on_loop
-async def test_a_stranger_is_refused_and_told_why(lie, text):
+async def test_an_invalid_peer_is_refused_with_the_reason(lie, text):
     node = acceptor()
     async with members(node):
         dialler = Dialler(node.port, **lie)
@@ -58,7 +58,7 @@ async def test_a_stranger_is_refused_and_told_why(lie, text):
 
 
 @on_loop
-async def test_what_is_no_peer_at_all_is_refused():
+async def test_a_non_peer_protocol_is_refused():
     node = acceptor()
     async with members(node):
         dialler = Dialler(node.port)
@@ -76,7 +76,7 @@ async def test_what_is_no_peer_at_all_is_refused():
     ],
 )
 @on_loop
-async def test_a_malformed_introduction_is_refused(sent, text):
+async def test_a_malformed_handshake_is_refused(sent, text):
     node = acceptor()
     async with members(node):
         dialler = await Dialler(node.port).dial()
@@ -88,7 +88,7 @@ async def test_a_malformed_introduction_is_refused(sent, text):
 
 @pytest.mark.parametrize("sent", [packed(b"no json"), packed(b"\xff\xfe"), packed(b"{}")[:5]])
 @on_loop
-async def test_garbage_and_half_an_introduction_end_the_connection(sent):
+async def test_garbage_or_a_truncated_handshake_closes_the_connection(sent):
     node = acceptor()
     async with members(node):
         dialler = await Dialler(node.port).dial()
@@ -98,7 +98,7 @@ async def test_garbage_and_half_an_introduction_end_the_connection(sent):
 
 
 @on_loop
-async def test_an_introduction_that_never_ends_is_not_waited_for(monkeypatch):
+async def test_an_unfinished_handshake_times_out(monkeypatch):
     monkeypatch.setattr(links_module, "HANDSHAKE_S", 0.05)
     node = acceptor()
     async with members(node):
@@ -125,7 +125,7 @@ async def test_a_second_process_with_the_same_id_is_refused_while_the_first_is_c
 
 
 @on_loop
-async def test_the_same_process_that_dials_again_takes_the_place_of_its_old_connection():
+async def test_a_redial_from_the_same_process_replaces_its_old_connection():
     node = acceptor()
     async with members(node):
         old, new = Dialler(node.port), Dialler(node.port)
@@ -139,7 +139,7 @@ async def test_the_same_process_that_dials_again_takes_the_place_of_its_old_conn
 
 
 @on_loop
-async def test_frames_that_follow_the_introduction_at_once_are_not_lost():
+async def test_frames_sent_right_after_the_handshake_are_not_lost():
     node = acceptor()
     async with members(node):
         dialler = await Dialler(node.port).dial()
@@ -158,7 +158,7 @@ async def test_frames_that_follow_the_introduction_at_once_are_not_lost():
 
 @pytest.mark.parametrize("bad", [b"\0\0\0\0", b"\xff\xff\xff\xff", b"\0\0\0\x01\xee", struct.pack("!IB", 2, 13) + b"x"])
 @on_loop
-async def test_a_bad_frame_ends_its_link_and_nothing_else(bad):
+async def test_a_bad_frame_closes_only_its_link(bad):
     node = acceptor()
     async with members(node):
         dialler = Dialler(node.port)
@@ -173,7 +173,7 @@ async def test_a_bad_frame_ends_its_link_and_nothing_else(bad):
 
 
 @on_loop
-async def test_a_parcel_that_the_layer_above_cannot_read_ends_its_link_and_is_reported():
+async def test_an_unreadable_forwarded_batch_closes_its_link_and_is_logged():
     async with pair() as (one, other, _):
         await asyncio.gather(one.linked("n2"), other.linked("n1"))
 
@@ -204,7 +204,7 @@ async def test_a_parcel_that_the_layer_above_cannot_read_ends_its_link_and_is_re
     ],
 )  # fmt: skip
 @on_loop
-async def test_a_dialler_trusts_nobody_who_cannot_prove_himself_and_tries_again(answer, text):
+async def test_a_dialler_rejects_an_unauthenticated_acceptor_and_retries(answer, text):
     calls = asyncio.Queue()
 
     async def impostor(reader, writer):
@@ -220,7 +220,7 @@ async def test_a_dialler_trusts_nobody_who_cannot_prove_himself_and_tries_again(
         for _ in range(2):
             assert b"proof" not in await calls.get()
         assert not node.up
-        assert len(node.reports) == 1  # the same refusal again is not news
+        assert len(node.reports) == 1  # a repeated refusal is logged only once
         assert node.warnings == ["peer link refused"]
         assert not node.gate.refusals, "somebody at its address must not stop this node"
     server.close()

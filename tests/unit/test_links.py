@@ -1,4 +1,4 @@
-"""Links between members on real sockets: what they carry, what a break does, and what a full link drops."""
+"""Peer links on real sockets: delivery, reconnection, and what a full link drops."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.unit.linked import (
 
 
 @on_loop
-async def test_two_members_introduce_themselves_and_talk_both_ways_in_order():
+async def test_two_members_connect_and_exchange_messages_in_order():
     async with pair() as (one, other, _):
         await asyncio.gather(one.linked("n2"), other.linked("n1"))
         assert one.links.both_ways("n2")
@@ -44,7 +44,7 @@ async def test_two_members_introduce_themselves_and_talk_both_ways_in_order():
 
 
 @on_loop
-async def test_a_broken_link_is_told_dialled_again_and_works():
+async def test_a_broken_link_is_reported_and_redialled():
     async with pair() as (one, other, _):
         await one.linked("n2")
         one.links._out["n2"].transport.abort()
@@ -57,7 +57,7 @@ async def test_a_broken_link_is_told_dialled_again_and_works():
 
 
 @on_loop
-async def test_a_break_of_one_direction_is_told_at_its_other_end():
+async def test_a_break_in_one_direction_is_reported_at_the_receiving_end():
     async with pair() as (one, other, to_second):
         await one.changes.until(lambda: one.links.both_ways("n2"))
         await other.changes.until(lambda: other.links.both_ways("n1"))
@@ -71,13 +71,13 @@ async def test_a_break_of_one_direction_is_told_at_its_other_end():
 
 
 @on_loop
-async def test_a_restarted_member_is_found_again_with_its_new_life():
+async def test_a_restarted_member_reconnects_with_its_new_boot_id():
     async with pair() as (one, other, to_second):
         await asyncio.gather(one.linked("n2"), other.linked("n1"))
         await other.links.stop()
         await one.linked("n2", up=False)
         async with asyncio.timeout(WAIT_S):
-            while not one.links.has_ended("n2"):  # noqa: ASYNC110 -- nobody is told of it
+            while not one.links.has_ended("n2"):  # noqa: ASYNC110 -- there is no event to wait for
                 await asyncio.sleep(0.01)
         again = Member("n2", {"n1": one.address}, boot="second life")
         async with members(again):
@@ -106,7 +106,7 @@ async def test_another_cluster_is_refused_and_told_why():
 
 
 @on_loop
-async def test_who_is_not_known_yet_is_let_in_and_dialled_back_where_it_says():
+async def test_an_unknown_node_is_admitted_and_dialled_back_at_its_address():
     one, stranger = Member("n1", {}), Member("n9", {"n1": NOBODY})
     async with members(one, stranger):
         stranger.links.me = replace(stranger.links.me, peer_address=stranger.address)
@@ -119,14 +119,14 @@ async def test_who_is_not_known_yet_is_let_in_and_dialled_back_where_it_says():
 
 
 @on_loop
-async def test_a_route_stands_in_place_of_every_other_address():
+async def test_a_route_overrides_every_other_address():
     async with pair() as (one, other, to_second):
         one.links.routes, to_second["n2"] = {"n2": other.address}, NOBODY
         await one.linked("n2")
 
 
 @on_loop
-async def test_the_disks_that_a_node_had_before_are_told():
+async def test_the_handshake_carries_former_disk_ids():
     async with pair() as (one, other, _):
         one.links.me = replace(one.links.me, disk="d3", former=("d1", "d2"))
         await asyncio.gather(one.linked("n2"), other.linked("n1"))
@@ -137,7 +137,7 @@ async def test_the_disks_that_a_node_had_before_are_told():
 
 
 @on_loop
-async def test_dropped_links_are_made_anew():
+async def test_dropped_links_are_reopened():
     async with pair() as (one, other, _):
         await asyncio.gather(one.linked("n2"), other.linked("n1"))
         one.links.drop("n2")
@@ -146,7 +146,7 @@ async def test_dropped_links_are_made_anew():
 
 
 @on_loop
-async def test_a_stop_while_somebody_connects_is_no_error_of_the_loop():
+async def test_stopping_during_a_handshake_logs_no_event_loop_error():
     said = []
     asyncio.get_running_loop().set_exception_handler(lambda _loop, context: said.append(context))
     async with pair() as (one, other, _):
@@ -154,7 +154,7 @@ async def test_a_stop_while_somebody_connects_is_no_error_of_the_loop():
         reader, writer = await asyncio.open_connection(*one.address.split(":"))
         writer.write(MAGIC)
         async with asyncio.timeout(5):
-            while not one.links._accepting:  # noqa: ASYNC110 -- nothing tells of it
+            while not one.links._accepting:  # noqa: ASYNC110 -- there is no event to wait for
                 await asyncio.sleep(0.001)
         await one.links.stop()
         with contextlib.suppress(ConnectionError):
@@ -164,7 +164,7 @@ async def test_a_stop_while_somebody_connects_is_no_error_of_the_loop():
 
 
 @on_loop
-async def test_a_disk_that_lost_its_place_is_refused_and_the_other_side_told():
+async def test_a_foreign_disk_is_refused_and_its_node_is_notified():
     async with pair() as (one, other, _):
         await asyncio.gather(one.linked("n2"), other.linked("n1"))
         one.gate.verdicts["disk-n2"] = "foreign disk"
@@ -173,14 +173,14 @@ async def test_a_disk_that_lost_its_place_is_refused_and_the_other_side_told():
         await other.reported("has no place in the cluster: foreign disk")
         assert other.gate.refusals[-1] == ("n1", "foreign disk")
         assert not one.gate.refusals
-        for member in (one, other):  # whoever of them dialled
+        for member in (one, other):  # regardless of which side dialled
             assert {"peer refused", "peer link refused"} & set(member.warnings)
         assert not any("rotocol error" in fields.get("error", "") for _, fields in one.reports + other.reports)
         assert not one.links.connected("n2")
 
 
 @on_loop
-async def test_that_a_damaged_member_waits_to_be_taken_back_is_no_warning():
+async def test_waiting_for_readmission_logs_no_warning():
     async with pair() as (one, other, _):
         await asyncio.gather(one.linked("n2"), other.linked("n1"))
         one.gate.verdicts["disk-n2"] = "repairing"
@@ -201,7 +201,7 @@ async def test_a_member_that_moved_is_found_where_the_settings_say():
 
 # ------------------------------------------------------------------ bounds
 @on_loop
-async def test_a_link_that_cannot_take_more_drops_and_counts(monkeypatch):
+async def test_a_full_link_drops_and_counts_messages(monkeypatch):
     monkeypatch.setattr(lanes_module, "BUFFER_BYTES_MAX", 100_000)
     async with pair() as (one, other, _):
         await asyncio.gather(one.linked("n2"), other.linked("n1"))
@@ -239,7 +239,7 @@ def test_a_heartbeat_overtakes_a_large_entry_on_a_real_connection(run):
 
 
 @on_loop
-async def test_without_a_link_nothing_is_kept():
+async def test_without_a_link_nothing_is_queued():
     node = acceptor()
     async with members(node):
         assert not node.links.send("n2", Vote(1))

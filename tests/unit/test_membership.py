@@ -1,4 +1,4 @@
-"""The membership guard on a leader of its own: whom it registers, and which changes it refuses."""
+"""The membership guard on a fake leader: which peers it registers, and which changes it refuses."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.fake_core import TIMING, FakeCore
 
 
 class Leader:
-    """n1 leads n2 and n3, which it knows by disk; what it proposes is committed by :meth:`settle`."""
+    """n1 leads n2 and n3, whose disk ids are registered. :meth:`settle` commits its proposals."""
 
     def __init__(self) -> None:
         self.fake = FakeCore(term=1)
@@ -40,13 +40,13 @@ class Leader:
             self.replication.heard_from(peer)
 
     def settle(self) -> Configuration:
-        """Time passes, the leader does what it does by itself, and all of it is committed."""
+        """Advance time, let the leader make its automatic changes, and commit them."""
         self.fake.now += 1.0
         self.membership.tick()
         return self.commit()
 
     def commit(self) -> Configuration:
-        """Everything that was proposed is committed."""
+        """Commit everything that was proposed."""
         latest = self.membership.latest
         self.fake.commit(self.fake.log.last_index)
         if latest.index:
@@ -67,8 +67,8 @@ def disk(configuration: Configuration, node: str) -> str:
     return member.disk
 
 
-def test_a_removed_node_that_is_linked_yet_does_not_pass_for_the_new_one_of_its_id():
-    """It may not have heard of its removal. Its vote would be that of the member that has the id now."""
+def test_a_removed_node_that_is_still_connected_is_not_mistaken_for_its_replacement():
+    """The old node may not know of its removal, and its vote would count for the member that now has its id."""
     leader, dropped = Leader(), []
     leader.membership.on_stranger = dropped.append
     leader.membership.met("n3", "disk-3", "db3:1")
@@ -81,7 +81,7 @@ def test_a_removed_node_that_is_linked_yet_does_not_pass_for_the_new_one_of_its_
     assert not leader.membership.strangers
 
 
-def test_a_member_that_is_added_again_is_not_bound_to_the_disk_of_its_former_life():
+def test_a_re_added_member_is_not_bound_to_its_old_disk():
     leader = Leader()
     leader.membership.met("n3", "disk-3", "db3:1")
     leader.change(Remove("n3"))
@@ -94,7 +94,7 @@ def test_a_member_that_is_added_again_is_not_bound_to_the_disk_of_its_former_lif
     assert not leader.refusals
 
 
-def test_what_a_node_said_before_it_was_a_member_binds_nobody():
+def test_a_handshake_from_before_the_node_was_added_registers_no_disk():
     leader = Leader()
     leader.membership.met("n4", "disk-of-another-try", "db4:1")
     leader.change(Add("n4", "db4:1"))
@@ -102,7 +102,7 @@ def test_what_a_node_said_before_it_was_a_member_binds_nobody():
 
 
 @pytest.mark.parametrize("how", ["silent", "link down"])
-def test_a_voter_that_does_not_answer_does_not_count_for_the_quorum_after_a_removal(how):
+def test_an_unreachable_voter_does_not_count_for_the_quorum_after_a_removal(how):
     leader = Leader()
     if how == "silent":
         leader.fake.now += 0.6
@@ -116,9 +116,9 @@ def test_a_voter_that_does_not_answer_does_not_count_for_the_quorum_after_a_remo
     assert leader.membership.latest.voters == ("n1", "n2", "n3")
 
 
-# ------------------------------------------------------------------ what a leader does by itself
+# ------------------------------------------------------------------ automatic changes
 def learner(leader: Leader, *, replaces: str = "") -> None:
-    """n4 is added, and has answered that it holds nothing."""
+    """Add n4 as a reachable learner with an empty log."""
     leader.membership.met("n4", "disk-4", "db4:1")
     leader.change(Add("n4", "db4:1", replaces=replaces))
     leader.hear("n2", "n3", "n4")
@@ -131,7 +131,7 @@ def holds(leader: Leader, index: int) -> None:
     leader.membership.tick()
 
 
-def test_a_learner_votes_when_a_round_of_catching_up_was_quick():
+def test_a_learner_is_promoted_after_a_quick_catch_up_round():
     leader = Leader()
     learner(leader)
     last = leader.fake.log.last_index
@@ -146,7 +146,7 @@ def test_a_learner_that_took_long_for_a_round_has_to_do_another_one():
     learner(leader)
     last = leader.fake.log.last_index
     holds(leader, last - 1)
-    leader.fake.write(1)  # what the next round ends with
+    leader.fake.write(1)  # the target of the next round
     leader.fake.now += TIMING.election_min_s / 2
     holds(leader, last - 1)
     leader.fake.now += TIMING.election_min_s
@@ -170,7 +170,7 @@ def test_a_learner_that_fell_silent_begins_a_new_round():
     assert "n4" in leader.membership.latest.voters
 
 
-def test_a_leader_that_is_to_be_replaced_takes_writes_most_of_the_time_that_it_fails_to_hand_over():
+def test_a_leader_being_replaced_spaces_out_its_transfer_attempts():
     leader = Leader()
     attempts = []
     leader.membership.hand_over = lambda: attempts.append(leader.fake.now)
@@ -184,19 +184,19 @@ def test_a_leader_that_is_to_be_replaced_takes_writes_most_of_the_time_that_it_f
 
 
 def promote(leader: Leader) -> list[str]:
-    """What n1 answers when it is asked to make n4 a voter."""
+    """Ask n1 to promote n4, and return the replies so far."""
     answers: list[str] = []
     leader.membership.change(Promote("n4"), lambda _, error: answers.append(error.message if error else ""))
     return answers
 
 
 def by_hand(leader: Leader) -> None:
-    """n4 is a learner that somebody will promote, and has caught up."""
+    """Add n4 as a learner without automatic promotion, and let it catch up."""
     leader.change(Add("n4", "db4:1", promote=False))
     holds(leader, leader.fake.log.last_index)
 
 
-def test_a_learner_that_lacks_what_is_under_way_is_promoted():
+def test_a_learner_that_lacks_only_entries_in_flight_is_promoted():
     leader = Leader()
     by_hand(leader)
     leader.fake.write(1)
@@ -204,7 +204,7 @@ def test_a_learner_that_lacks_what_is_under_way_is_promoted():
     assert "n4" in leader.membership.latest.voters
 
 
-def test_a_learner_that_has_come_to_a_halt_since_is_not_promoted():
+def test_a_learner_that_has_stalled_is_not_promoted():
     leader = Leader()
     by_hand(leader)
     last = leader.fake.log.last_index
@@ -215,7 +215,7 @@ def test_a_learner_that_has_come_to_a_halt_since_is_not_promoted():
     assert promote(leader) == ["n4 has not caught up (1 entries behind)"]
 
 
-def test_a_learner_does_not_inherit_what_its_id_held_in_a_former_life():
+def test_a_re_added_learner_does_not_inherit_its_old_progress():
     leader = Leader()
     by_hand(leader)
     leader.membership.change(Remove("n4"), leader.ignore)

@@ -1,7 +1,7 @@
-"""Which configuration a node acts by, after anything that can happen to its log.
+"""A node uses the correct configuration after any sequence of changes to its log.
 
-The model is one sentence: the newest configuration entry in the log, or the snapshot's when there is none behind it. It looks
-through the whole log each time; the code is told what happens, and keeps only what it needs.
+The model is simple: the latest configuration entry in the log, or else the snapshot's configuration. The model scans
+the whole log each time, whereas the real code tracks events incrementally.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ REGULAR_ENTRY = bytes([REGULAR])
 
 
 class Node(RuleBasedStateMachine):
-    """A follower: its leaders, whoever they are, append, overwrite, commit and send snapshots. It restarts at any time."""
+    """A follower whose leaders append, overwrite, commit and send snapshots. It may restart at any time."""
 
     @initialize()
     def begin(self) -> None:
         self.fake = FakeCore(leads=False)
         self.fake.core.engine.use_voters = self.use_voters
         self.snapshot = (0, FIRST)
-        """Last entry that it covers, and its configuration."""
+        """The snapshot's last index and configuration."""
         self.made = 0
         self.told: list[Configuration] = []
         self.restart()
@@ -52,7 +52,7 @@ class Node(RuleBasedStateMachine):
         self.engine_peers = peers
 
     def configuration(self) -> Configuration:
-        """Another one than all before."""
+        """Return a configuration that differs from all earlier ones."""
         self.made += 1
         voters = [f"m{self.made}", "n2"] + ["n1"] * (self.made % 3 > 0)
         return Configuration.of([*voters, Member(f"l{self.made}", voter=False)])
@@ -104,14 +104,16 @@ class Node(RuleBasedStateMachine):
     @precondition(lambda self: self.applied > max(self.snapshot[0], 2))
     @rule(data=st.data())
     def take_snapshot(self, data: st.DataObject) -> None:
-        """And cut the log, more or less."""
+        """Take a snapshot, and compact the log to a random point."""
         self.snapshot = (self.applied, self.membership.for_snapshot)
         self.log.compact_to(data.draw(st.integers(self.log.first_index, self.applied - 1)))
         self.journal.view_first = self.log.first_index
 
     @rule(ahead=st.integers(2, 5), ends_with_a_configuration=st.booleans(), crash=st.booleans())
     def install_snapshot(self, ahead: int, ends_with_a_configuration: bool, crash: bool) -> None:
-        """A leader's, up to an entry that is not in the log as it is: the log is given up, perhaps by the next life only."""
+        """Install a leader's snapshot that does not match the log. The log is discarded, possibly only after
+        a restart.
+        """
         index = self.applied + ahead
         made = self.configuration()
         configuration = Configuration(made.members, index - (not ends_with_a_configuration))
@@ -128,7 +130,7 @@ class Node(RuleBasedStateMachine):
     @precondition(lambda self: self.log.last_index > self.applied + 1)
     @rule(data=st.data())
     def install_a_snapshot_that_the_log_goes_on_from(self, data: st.DataObject) -> None:
-        """What it covers is in the log, and so is what comes behind it."""
+        """Install a snapshot whose entries, and those after it, are already in the log."""
         index = data.draw(st.integers(self.applied + 1, self.log.last_index))
         configuration = self.newest(self.snapshot[1], self.snapshot[0], index)
         self.snapshot = (index, configuration)
@@ -166,7 +168,7 @@ TestNode = Node.TestCase
 TestNode.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
 
 
-def test_who_is_told_of_a_change_is_told_the_configuration_that_counts():
+def test_listeners_are_notified_of_the_configuration_in_effect():
     fake = FakeCore(leads=False)
     fake.core.engine = SimpleNamespace(**vars(fake.core.engine), use_voters=lambda *_: None)
     membership = Membership(fake.core, Replication(fake.core, fake.durability), "", "", waits_to_join=False)

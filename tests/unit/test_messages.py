@@ -1,4 +1,4 @@
-"""Messages between members: every one survives the wire however it is cut, and nothing malformed gets through."""
+"""Peer messages survive encoding however the stream is split, and malformed frames are rejected."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def appends(draw):
 
 @st.composite
 def chunks(draw):
-    """Pieces that lie within their file."""
+    """Generate chunks that lie within their file."""
     data = draw(st.binary(min_size=1, max_size=200))
     offset = draw(st.integers(0, 2**64 - 1 - len(data)))
     total = draw(st.integers(offset + len(data), 2**64 - 1))
@@ -111,8 +111,8 @@ def test_a_frame_is_delivered_with_its_last_byte_and_not_before(sent):
 
 @settings(deadline=None)
 @given(chunks(), st.data())
-def test_a_piece_that_is_not_within_its_file_is_refused(chunk, data):
-    """The link is cut; the receiver never sees it."""
+def test_a_chunk_outside_its_file_is_refused(chunk, data):
+    """The link is closed, so the snapshot receiver never sees the chunk."""
     end = chunk.offset + len(chunk.data)
     for bad in (replace(chunk, total_bytes=data.draw(st.integers(0, end - 1))), replace(chunk, data=b"")):
         with pytest.raises(ProtocolError, match="snapshot piece"):
@@ -128,7 +128,7 @@ large = st.one_of(
 
 
 def cut(message, size):
-    """The fragments of ``message``, each as it goes over the wire."""
+    """Return the fragments of ``message`` as they appear on the wire."""
     with mock.patch.object(messages, "FRAGMENT_BYTES", size):
         return [b"".join(piece) for piece in fragments(encode(message))]
 
@@ -138,7 +138,7 @@ def cut(message, size):
     st.lists(st.tuples(large, st.integers(1, 64), st.lists(any_message, max_size=3)), min_size=1, max_size=3),
     st.lists(st.integers(1, 70), min_size=1),
 )
-def test_frames_in_fragments_come_out_whole_and_others_may_go_in_between(sent, sizes):
+def test_fragmented_frames_are_reassembled_with_other_frames_interleaved(sent, sizes):
     stream, expected = b"", []
     for message, size, between in sent:
         first, *rest = cut(message, size)
@@ -154,7 +154,7 @@ def test_frames_in_fragments_come_out_whole_and_others_may_go_in_between(sent, s
 
 @settings(deadline=None)
 @given(large, st.integers(1, 300))
-def test_a_fragment_carries_no_more_than_it_may_and_nothing_twice(message, size):
+def test_fragments_respect_the_size_limit_and_do_not_overlap(message, size):
     pieces = cut(message, size)
     frame = wire(message)[4:]
     assert b"".join(piece[17:] for piece in pieces) == frame
@@ -234,7 +234,7 @@ def test_a_payload_that_came_in_fragments_is_not_copied(message):
     assert (decoded.data if isinstance(decoded, Application) else decoded.entries[-1][0]) is tail
 
 
-def test_a_frame_in_fragments_costs_what_arrived_of_it():
+def test_a_fragmented_frame_uses_memory_only_for_the_bytes_received():
     reader = FrameReader()
     tracemalloc.start()
     try:
@@ -284,7 +284,7 @@ def test_a_shortened_frame_is_refused_or_a_shorter_message(message, data):
 
 @settings(deadline=None)
 @given(any_message, st.binary(min_size=1, max_size=9))
-def test_bytes_behind_a_message_are_refused(message, more):
+def test_trailing_bytes_are_refused(message, more):
     if isinstance(message, Application | SnapshotChunk):
         return
     with pytest.raises(ProtocolError):

@@ -1,4 +1,6 @@
-"""Each cause of a request without a result, brought about on production replicas; and the documentation's table of them."""
+"""Provokes each cause of a failed request on production replicas, and checks the table of causes in the
+documentation.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ DOCUMENT = Path(__file__).parents[2] / "docs" / "architecture" / "consensus.md"
 
 
 class Trio:
-    """Three replicas, n1 the leader, moved by the verbs of golden scripts (``chaos/sim/verbs.py``)."""
+    """Three replicas led by n1, driven by the verbs of golden scripts (:mod:`chaos.sim.verbs`)."""
 
     def __init__(self, stack):
         self.script = Script(stack)
@@ -70,7 +72,7 @@ def not_leader(trio, _patch):
 
 
 def log_failed(trio, patch):
-    """At the last moment: the log's thread can fail at any time."""
+    """Fail the log just before the append, since the sync thread can fail at any time."""
     log, append = trio.member().log, trio.member().log.append
 
     def fail_and_append(*entry):
@@ -100,7 +102,7 @@ def overwritten(trio, _patch):
 
 
 def displaced(trio, _patch):
-    """Three entries of n1 give way to one of n2; n1 leads again and writes where its third one was."""
+    """One entry of n2 overwrites three of n1. Then n1 leads again, and writes at the index of its third entry."""
     trio.run("partition n1 | n2 n3")
     for _ in range(3):
         trio.write()
@@ -201,7 +203,7 @@ def test_one_entry_of_a_later_term_decides_all_proposals_of_a_deposed_leader(tri
     assert [error.message for error in trio.errors] == [Cause.OVERWRITTEN.value.text] * 3
 
 
-def test_nothing_that_may_be_in_somebodys_log_is_called_definite():
+def test_no_outcome_is_definite_while_some_log_may_hold_the_entry():
     unknown = {cause.name for cause in Cause if not cause.value.kind.definite}
     assert unknown == {"DISPLACED", "COVERED", "LATE", "CUT_OFF", "STOPPED_MEANWHILE"}
     assert all(cause.value.kind.definite for cause in Cause if cause.value.request == "read")

@@ -1,4 +1,4 @@
-"""What a member that works says beside its event loop, and what it does not hold against others when the loop comes late."""
+"""The heartbeats that a busy member sends from its thread, and how late ticks are discounted from its timers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LATE_S = LATE_HEARTBEATS * BEAT_S
 
 
 class Working(FakeCore):
-    """A member with five entries of term 3, whose loop had its turn just now."""
+    """A member with five entries of term 3, whose event loop has just ticked."""
 
     def __init__(self, *, leads):
         super().__init__(term=3, leads=leads)
@@ -40,7 +40,7 @@ class Working(FakeCore):
         self.take()
 
     def work(self, seconds, *, share=1.0):
-        """The loop is at one thing for so long; what the thread beside it says meanwhile."""
+        """Keep the event loop busy for ``seconds``, and return the messages that the heartbeat thread sent."""
         end = self.now + seconds
         while self.now < end:
             self.now += BEAT_S
@@ -49,22 +49,22 @@ class Working(FakeCore):
         return self.take()
 
 
-def test_a_leader_that_works_is_heard_and_commits():
+def test_a_busy_leader_sends_heartbeats_with_its_commit_index():
     node = Working(leads=True)
     sequence = node.replication._sequence
     assert node.work(LATE_S) == []
-    node.replication.progress["n2"].match_index = 9  # n2 answered, and what it holds is being applied here
+    node.replication.progress["n2"].match_index = 9  # n2 has acknowledged entries that are being applied here
     node.core.engine.applying = (3, 8)
     assert node.work(BEAT_S) == [("n2", Heartbeat(3, sequence, 8)), ("n3", Heartbeat(3, sequence, 0))]
 
 
-def test_a_follower_that_works_answers_its_leader():
+def test_a_busy_follower_replies_to_its_leader():
     node = Working(leads=False)
     assert node.work(LATE_S + BEAT_S) == [("n2", AppendReply(3, 7, 6, reset=False, success=False))]
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_a_loop_that_hangs_or_turns_for_ever_is_not_covered(leads):
+def test_a_blocked_or_endlessly_looping_event_loop_sends_no_heartbeats(leads):
     node = Working(leads=leads)
     assert node.work(4 * LATE_S, share=WORK_SHARE / 2) == []
     assert node.work(LATE_S)
@@ -72,14 +72,14 @@ def test_a_loop_that_hangs_or_turns_for_ever_is_not_covered(leads):
     assert node.work(LATE_S) == []
 
 
-def test_a_follower_that_does_not_hear_its_leader_says_nothing():
+def test_a_follower_without_leader_contact_sends_nothing():
     node = Working(leads=False)
     node.now += TIMING.election_min_s
     node.pulse.turn()
     assert node.work(2 * LATE_S) == []
 
 
-def test_nothing_is_said_for_an_office_that_is_over():
+def test_a_deposed_leader_sends_no_heartbeats():
     node = Working(leads=True)
     node.core.engine.applying = (4, 9)
     assert {message.commit for _, message in node.work(LATE_S + BEAT_S)} == {0}
@@ -91,7 +91,7 @@ def test_nothing_is_said_for_an_office_that_is_over():
     assert node.work(2 * LATE_S) == []
 
 
-def test_silence_is_nobodys_fault_while_this_node_cannot_listen():
+def test_time_that_this_node_was_paused_does_not_count_as_leader_silence():
     node = Working(leads=False)
     node.core.wire = SimpleNamespace(send=lambda *_: pytest.fail("it campaigns"))
     node.election.restart_timer()
@@ -101,7 +101,7 @@ def test_silence_is_nobodys_fault_while_this_node_cannot_listen():
         node.election.tick()
         assert not node.election.misses_leader
     assert node.forgiven[-1] == (10 * TIMING.election_max_s - LATE_S, node.now)
-    # a leader that was heard before the turn, and dies after it, is missed as soon as ever
+    # A leader that dies right after a late tick is still detected within the usual timeout.
     node.election.heard_leader()
     node.now += 10 * TIMING.election_max_s
     node.election.heard_leader()
@@ -109,7 +109,7 @@ def test_silence_is_nobodys_fault_while_this_node_cannot_listen():
     assert node.election._deadline <= node.now + TIMING.election_max_s
 
 
-def test_a_loop_that_is_late_at_every_turn_judges_in_the_end():
+def test_timers_still_expire_if_every_tick_is_late():
     node = Working(leads=False)
     asked = []
     node.core.wire = SimpleNamespace(send=lambda peer, message: asked.append((peer, message)))

@@ -1,4 +1,4 @@
-"""A damaged member comes back as another one under its id: what is proposed, refused, and who is heard meanwhile."""
+"""Readmission of a member after disk corruption: what is proposed, what is refused, and who is admitted meanwhile."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def asks(leader: Leader, disk: str = "disk-3b", *former: str) -> str:
 
 
 def settle(leader: Leader) -> Configuration:
-    """Time passes, n2 is there, and what the leader does by itself is committed."""
+    """Advance time with n2 reachable, and commit the leader's automatic changes."""
     leader.fake.now += 1.0
     leader.hear("n2")
     leader.membership.tick()
@@ -40,15 +40,15 @@ def test_a_voter_becomes_a_learner_with_another_disk():
     assert again.removed == ("disk-0", "disk-3", "disk-3b")
 
 
-def test_a_learner_that_is_to_stay_one_stays_one():
+def test_a_permanent_learner_stays_a_learner():
     learner = Configuration((Member("n1"), Member("n4", "db4:1", "disk-4", voter=False)))
     assert learner.changed(Readmit("n4", "disk-4b", ("disk-4",))).get("n4") == Member(
         "n4", "db4:1", "disk-4b", voter=False
     )
 
 
-def test_what_cannot_be_changed_is_refused():
-    with pytest.raises(RaftKVError, match="n9 is no member"):
+def test_invalid_readmissions_are_refused():
+    with pytest.raises(RaftKVError, match="n9 is not a member"):
         THREE.changed(Readmit("n9", "d", ("c",)))
     with pytest.raises(RaftKVError, match="the last voter"):
         Configuration((Member("n1"),)).changed(Readmit("n1", "d", ("c",)))
@@ -68,17 +68,17 @@ def test_the_list_of_removed_disks_is_bounded():
         (Member("n3", disk="disk-3"), ("disk-1",), False),
         (Member("n3", disk="disk-3"), (), False),
         (Member("n3", disk="new"), ("disk-3",), False),
-        (Member("n3"), ("disk-3",), True),  # a founder that nobody has written down yet
+        (Member("n3"), ("disk-3",), True),  # a bootstrap voter whose disk id is not registered yet
         (Member("n3"), (), False),
-        (Member("n3", voter=False), ("disk-3",), False),  # removed and added again: a fresh place
+        (Member("n3", voter=False), ("disk-3",), False),  # removed and added again: a new member
     ],
 )
-def test_whose_place_it_is(member, former, expected):
+def test_is_former_recognises_an_earlier_incarnation(member, former, expected):
     assert is_former(member, "new", former) is expected
 
 
 # -------------------------------------------------------------------- the leader
-def test_the_leader_takes_a_member_back_that_says_which_disk_it_had():
+def test_the_leader_readmits_a_member_that_reports_its_former_disk():
     leader = Leader()
     assert asks(leader) == "repairing"
     changed = settle(leader)
@@ -88,7 +88,7 @@ def test_the_leader_takes_a_member_back_that_says_which_disk_it_had():
     assert settle(leader) == changed, "once"
 
 
-def test_nothing_that_its_former_life_acknowledged_counts():
+def test_acknowledgements_of_the_earlier_incarnation_do_not_count():
     leader = Leader()
     leader.replication.progress["n3"].match_index = 2
     asks(leader)
@@ -97,7 +97,7 @@ def test_nothing_that_its_former_life_acknowledged_counts():
     assert leader.replication.progress["n3"].began == leader.replication._sequence
 
 
-def test_nobody_is_taken_back_without_a_majority_of_the_others():
+def test_readmission_needs_a_majority_of_the_other_voters():
     leader = Leader()
     reasons = []
     leader.membership.on_hindrance = reasons.append
@@ -114,7 +114,7 @@ def test_nobody_is_taken_back_without_a_majority_of_the_others():
     assert leader.membership.latest.get("n3").disk == "disk-3b"
 
 
-def test_who_asked_long_ago_is_not_taken_back():
+def test_an_expired_request_is_ignored():
     leader = Leader()
     asks(leader)
     leader.fake.now += FRESH_S + 0.1
@@ -123,7 +123,7 @@ def test_who_asked_long_ago_is_not_taken_back():
     assert leader.membership.latest.get("n3").disk == "disk-3"
 
 
-def test_who_comes_with_its_own_disk_after_all_asks_for_nothing():
+def test_connecting_with_the_registered_disk_cancels_the_request():
     leader = Leader()
     asks(leader)
     assert leader.membership.greet("n3", "disk-3", "db3:1", 0, ()) == ""
@@ -132,14 +132,14 @@ def test_who_comes_with_its_own_disk_after_all_asks_for_nothing():
     assert leader.membership.latest.get("n3").disk == "disk-3"
 
 
-def test_a_disk_of_which_nobody_knows_stays_outside():
+def test_an_unknown_disk_is_not_admitted():
     leader = Leader()
     assert asks(leader, "disk-3b", "disk-of-somebody") == "foreign disk"
     assert leader.membership.greet("n3", "disk-3b", "db3:1", 0, ()) == "foreign disk"
     assert settle(leader).get("n3").disk == "disk-3"
 
 
-def test_one_that_is_damaged_twice_is_taken_back_from_either_disk():
+def test_a_member_corrupted_twice_is_readmitted_again():
     leader = Leader()
     asks(leader)
     settle(leader)
@@ -148,7 +148,7 @@ def test_one_that_is_damaged_twice_is_taken_back_from_either_disk():
     assert leader.membership.latest.removed == ("disk-3", "disk-3b")
 
 
-def test_links_are_dropped_and_messages_ignored_when_the_change_is_taken_back():
+def test_links_are_dropped_and_messages_ignored_when_the_change_is_rolled_back():
     leader = Leader()
     dropped = []
     leader.membership.on_stranger = dropped.append
@@ -164,8 +164,8 @@ def test_links_are_dropped_and_messages_ignored_when_the_change_is_taken_back():
     assert not leader.membership.strangers
 
 
-def test_who_was_met_before_anybody_was_known_is_judged_by_the_configurations_that_come():
-    """A node that knows nobody admits everybody. What its log then says of an id concerns whoever it has a link to."""
+def test_peers_admitted_without_a_configuration_are_rechecked_later():
+    """A node without a configuration admits everyone. Configurations that arrive later apply to its open links."""
     waiting, dropped = damaged(), []
     waiting.on_stranger = dropped.append
     assert waiting.greet("n2", "disk-2b", "db2:1", 0, ("disk-2",)) == ""
@@ -208,7 +208,7 @@ def test_it_votes_only_by_a_configuration_that_has_its_new_disk(own, votes):
     assert bool(membership.repairing) is not votes
 
 
-def test_it_says_what_it_waits_for():
+def test_a_repairing_node_reports_what_it_is_waiting_for():
     waiting = damaged()
     assert "disk disk-3 held was damaged; waits for a leader" in waiting.repairing
     assert "gets from the leader" in damaged(Member("n3", disk="disk-3b", voter=False, promote=True)).repairing

@@ -25,7 +25,7 @@ class Member(FakeCore):
         self.reads.barrier(lambda now_ms, error: self.outcomes.append((name, now_ms, error)))
 
     def pump(self):
-        """What was sent."""
+        """Pump the reads and return the messages sent."""
         self.reads.pump()
         return self.take()
 
@@ -60,7 +60,7 @@ def test_a_read_waits_for_a_majority_that_still_follows():
     assert leader.reads.idle
 
 
-def test_five_members_need_two_answers_and_one_that_repeats_itself_is_one():
+def test_five_members_need_two_acks_and_duplicates_count_once():
     leader = Member(("n2", "n3", "n4", "n5"))
     leader.barrier()
     asked = leader.pump()
@@ -105,7 +105,7 @@ def test_a_read_sees_what_was_committed_when_it_arrived_and_waits_until_it_is_ap
     assert leader.done == ["read"]
 
 
-def test_a_read_that_arrives_after_the_question_waits_for_the_next_one():
+def test_a_read_that_arrives_after_the_probe_waits_for_the_next_round():
     leader = Member()
     leader.barrier("first")
     ((peer, probe),) = leader.pump()
@@ -124,7 +124,7 @@ def test_a_read_that_arrives_after_the_question_waits_for_the_next_one():
 
 
 @pytest.mark.parametrize("term", [2, 4])
-def test_an_answer_in_another_term_proves_nothing(term):
+def test_an_ack_from_another_term_proves_nothing(term):
     leader = Member()
     leader.barrier()
     ((peer, probe),) = leader.pump()
@@ -132,7 +132,7 @@ def test_an_answer_in_another_term_proves_nothing(term):
     assert leader.outcomes == []
 
 
-def test_an_answer_that_finds_a_former_leader_proves_nothing():
+def test_an_ack_that_reaches_a_former_leader_proves_nothing():
     leader = Member()
     leader.barrier()
     ((peer, probe),) = leader.pump()
@@ -148,7 +148,7 @@ def test_an_answer_that_finds_a_former_leader_proves_nothing():
     assert leader.done == ["read"]
 
 
-def test_a_round_without_an_answer_widens_to_everybody_and_the_next_asks_others_first():
+def test_an_unconfirmed_round_probes_all_voters_and_the_next_prefers_responsive_ones():
     leader = Member(("n2", "n3", "n4", "n5"))
     leader.barrier("first")
     asked = leader.pump()
@@ -164,7 +164,7 @@ def test_a_round_without_an_answer_widens_to_everybody_and_the_next_asks_others_
     assert [peer for peer, _ in leader.pump()] == ["n3", "n5"]
 
 
-def test_a_deposed_leader_asks_nobody_again_with_the_new_leaders_term():
+def test_a_deposed_leader_does_not_probe_with_the_new_term():
     leader = Member()
     leader.barrier()
     leader.pump()
@@ -173,7 +173,7 @@ def test_a_deposed_leader_asks_nobody_again_with_the_new_leaders_term():
     assert not [message for _, message in leader.pump() if type(message) is ReadProbe]
 
 
-def test_a_round_that_got_no_majority_is_asked_anew_until_the_reads_own_time_is_over():
+def test_an_unconfirmed_round_is_retried_until_the_read_times_out():
     leader = Member()
     leader.barrier()
     ((_, first),) = leader.pump()
@@ -201,7 +201,7 @@ def test_a_confirmed_read_whose_entries_never_come_ends_at_its_deadline():
     assert leader.reads.idle
 
 
-# ------------------------------------------------------------------ answering others
+# ------------------------------------------------------------------ serving followers
 def test_a_leader_answers_a_follower_with_the_index_that_it_confirmed():
     leader = Member()
     leader.reads.on_request("n3", ReadIndexRequest(77))
@@ -210,13 +210,13 @@ def test_a_leader_answers_a_follower_with_the_index_that_it_confirmed():
     assert leader.take() == [("n3", ReadIndexReply(77, 3, WALL_MS))]
 
 
-def test_who_does_not_lead_answers_so():
+def test_a_non_leader_replies_with_index_zero():
     member = follower()
     member.reads.on_request("n3", ReadIndexRequest(77))
     assert member.take() == [("n3", ReadIndexReply(77, 0, 0))]
 
 
-def test_a_leader_that_cannot_confirm_answers_so():
+def test_a_leader_that_cannot_confirm_replies_with_index_zero():
     leader = Member()
     leader.reads.on_request("n3", ReadIndexRequest(77))
     leader.core.halt("a test")
@@ -265,7 +265,7 @@ def test_a_followers_read_that_arrives_after_the_request_waits_for_the_next():
     assert member.done == ["first", "second"]
 
 
-def test_a_refusal_or_silence_makes_a_follower_ask_the_leader_it_knows_by_then():
+def test_after_a_refusal_or_timeout_a_follower_asks_its_current_leader():
     member = follower()
     member.barrier()
     ((_, request),) = member.pump()
@@ -284,7 +284,7 @@ def test_a_refusal_or_silence_makes_a_follower_ask_the_leader_it_knows_by_then()
     assert member.outcomes == [("read", 2, None)]
 
 
-def test_a_leader_that_says_it_is_none_is_not_asked_in_a_loop_and_reads_still_end_in_time():
+def test_a_follower_backs_off_from_a_former_leader_and_reads_still_time_out():
     member = follower()
     member.barrier()
     asked = 0
@@ -297,7 +297,7 @@ def test_a_leader_that_says_it_is_none_is_not_asked_in_a_loop_and_reads_still_en
     assert [type(one) for one in member.errors] == [NoLeaderError]
 
 
-def test_an_answer_of_a_former_leadership_is_not_waited_for():
+def test_a_reply_from_before_a_leadership_change_is_ignored():
     member = follower()
     member.barrier()
     ((_, request),) = member.pump()
@@ -307,7 +307,7 @@ def test_an_answer_of_a_former_leadership_is_not_waited_for():
     assert member.outcomes == []
 
 
-def test_without_a_leader_a_read_waits_its_time_and_fails():
+def test_without_a_leader_a_read_fails_at_its_deadline():
     member = Member(leads=False)
     member.barrier()
     member.now += TIMING.request_s - 0.01
@@ -364,9 +364,9 @@ def test_too_many_reads_are_refused_as_busy(monkeypatch):
     assert leader.done == ["first", "second"]
 
 
-def test_rounds_of_two_lives_do_not_share_numbers():
+def test_rounds_of_two_incarnations_do_not_share_numbers():
     first, second = Member(), Member()
-    second.reads = ReadIndex(first.core)  # a restart goes on with the generator, not from its beginning
+    second.reads = ReadIndex(first.core)  # a restart continues the generator instead of reseeding it
     numbers = []
     for member in (first, second):
         member.barrier()
@@ -377,7 +377,7 @@ def test_rounds_of_two_lives_do_not_share_numbers():
     assert all(number > 1 << 20 for number in numbers)
 
 
-# ------------------------------------------------------------------ entries that were promised
+# ------------------------------------------------------------------ waiting for an index
 def test_an_entry_that_is_applied_or_comes_in_time_lets_a_read_through():
     member = Member(leads=False)
     seen = []

@@ -1,4 +1,4 @@
-"""The leader's side of replication: which replies it believes, how much it sends, and where it begins again."""
+"""The leader's side of replication: which replies it accepts, how much it sends, and where it restarts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.unit.fake_core import TIMING, FakeCore
 
 
 class Leader(FakeCore):
-    """Leads term 3 with a log of ``entries``; followers hold everything unless the test says else."""
+    """The leader of term 3 with ``entries`` log entries. Followers hold all of them unless a test says otherwise."""
 
     def __init__(self, entries=10, *, known=True, size=10, peers=("n2",)):
         super().__init__(peers, term=3)
@@ -50,7 +50,7 @@ def indexes(message):
 
 
 # ------------------------------------------------------------------ probing and sending
-def test_a_new_leader_probes_with_one_empty_append_a_heartbeat_until_it_is_answered():
+def test_a_new_leader_probes_once_per_heartbeat_until_it_gets_a_reply():
     leader = Leader(known=False)
     (probe,) = leader.pump()
     assert (probe.prev_index, probe.prev_term, list(probe.entries)) == (10, 3, [])
@@ -64,7 +64,7 @@ def test_a_new_leader_probes_with_one_empty_append_a_heartbeat_until_it_is_answe
     assert [indexes(one) for one in leader.pump()] == [[11]]
 
 
-def test_entries_are_sent_once_and_behind_each_other_without_waiting():
+def test_entries_are_pipelined_and_sent_once():
     leader = Leader()
     sent = []
     for _ in range(3):
@@ -78,7 +78,7 @@ def test_entries_are_sent_once_and_behind_each_other_without_waiting():
     assert list(leader.progress().in_flight) == [(13, 10)]
 
 
-def test_a_heartbeat_leaves_when_nothing_else_did_for_its_time():
+def test_a_heartbeat_is_sent_when_the_link_has_been_idle():
     leader = Leader()
     leader.later(TIMING.heartbeat_s)
     assert [indexes(one) for one in leader.pump()] == [[]]
@@ -108,7 +108,7 @@ def test_a_heartbeat_that_overtakes_entries_names_no_position_and_only_what_its_
     assert [(one.prev_index, one.commit) for one in leader.take("n2")] == [(12, 12)]
 
 
-def test_a_large_flight_is_given_the_time_that_a_slow_link_needs(monkeypatch):
+def test_a_large_window_gets_the_time_that_a_slow_link_needs(monkeypatch):
     monkeypatch.setattr(replication_module, "SLOWEST_LINK_BYTES_S", 100)
     leader = Leader()
     leader.write(3, size=400)
@@ -132,7 +132,7 @@ def test_an_append_carries_a_bounded_number_of_entries_and_bytes(monkeypatch):
     assert [len(one.entries) for one in leader.pump()] == [1, 1]
 
 
-def test_what_is_in_flight_is_bounded_and_heartbeats_go_on(monkeypatch):
+def test_the_window_is_bounded_and_heartbeats_continue(monkeypatch):
     monkeypatch.setattr(replication_module, "WINDOW_BYTES", 100)
     monkeypatch.setattr(replication_module, "APPEND_BYTES_MAX", 40)
     leader = Leader()
@@ -148,7 +148,7 @@ def test_what_is_in_flight_is_bounded_and_heartbeats_go_on(monkeypatch):
     assert leader.progress().in_flight_bytes == 120
 
 
-def test_a_message_that_certainly_did_not_leave_is_not_in_flight():
+def test_an_unsent_message_is_not_in_flight():
     leader = Leader()
     leader.refuses.add("n2")
     leader.write(3)
@@ -173,7 +173,7 @@ def test_each_follower_has_its_own_position():
 # ------------------------------------------------------------------ replies
 @pytest.mark.parametrize("term", [2, 4])
 @pytest.mark.parametrize(("reset", "success"), [(False, True), (True, False), (False, False)])
-def test_a_reply_to_another_leadership_changes_nothing(term, reset, success):
+def test_a_reply_from_another_term_changes_nothing(term, reset, success):
     leader = Leader()
     leader.write(3, 3)
     sent = leader.pump()
@@ -184,20 +184,20 @@ def test_a_reply_to_another_leadership_changes_nothing(term, reset, success):
     assert leader.core.counters == {"stale_replies": 1}
 
 
-def test_a_deposed_leader_and_one_that_sent_nothing_yet_believe_no_reply():
+def test_a_deposed_leader_and_one_that_has_sent_nothing_ignore_replies():
     leader = Leader()
     leader.write(3)
     (sent,) = leader.pump()
     leader.change_term(3, leads=False)
     leader.ack(sent, 12)
     leader.change_term(4, leads=True)
-    leader.ack(sent, 12, term=4)  # of this term, but what this node knows is still of the last one
+    leader.ack(sent, 12, term=4)  # the reply is of this term, but the leader's progress is still from the previous one
     assert leader.progress().match_index == 10
     assert leader.heard == leader.counted == []
     assert leader.core.counters == {"stale_replies": 2}
 
 
-def test_a_reply_of_a_stranger_is_stale():
+def test_a_reply_from_a_non_member_is_stale():
     leader = Leader()
     leader.write(3)
     (sent,) = leader.pump()
@@ -218,7 +218,7 @@ def test_match_never_goes_back_when_replies_overtake_each_other():
     assert leader.pump() == []
 
 
-def test_a_reset_is_honoured_once_a_flight():
+def test_a_reset_is_honoured_once_per_window():
     leader = Leader(entries=10, known=False)
     (probe,) = leader.pump()
     leader.ack(probe, 3)  # a match at 2
@@ -235,7 +235,7 @@ def test_a_reset_is_honoured_once_a_flight():
     assert leader.core.counters == {"stale_resets": 2}
     assert leader.progress().next_index == 6
     assert leader.pump() == []
-    leader.reset(again, 4)  # an answer to what was sent after the reset counts
+    leader.reset(again, 4)  # the reply to an append sent after the reset counts
     assert leader.progress().next_index == 4
     (last,) = leader.pump()
     assert last.prev_index == 3
@@ -271,7 +271,7 @@ def test_an_acknowledgement_beyond_the_log_stops_the_leader():
     assert leader.pump() == []
 
 
-def test_an_answer_that_neither_acknowledges_nor_resets_counts_as_a_sign_of_life_only():
+def test_a_reply_that_neither_acknowledges_nor_resets_counts_only_for_check_quorum():
     leader = Leader()
     leader.write(3)
     (sent,) = leader.pump()
@@ -281,7 +281,7 @@ def test_an_answer_that_neither_acknowledges_nor_resets_counts_as_a_sign_of_life
 
 
 # ------------------------------------------------------------------ the leader's own disk
-def test_the_engine_hears_of_acknowledgements_only_up_to_what_is_durable_here():
+def test_match_indexes_are_capped_at_the_local_durable_index():
     leader = Leader()
     leader.write(3, 3, durable=False)
     (sent,) = leader.pump()
@@ -294,8 +294,8 @@ def test_the_engine_hears_of_acknowledgements_only_up_to_what_is_durable_here():
     assert leader.counted[-1] == ("n2", 12)
 
 
-def test_what_gets_durable_here_is_no_sign_of_life_of_a_follower():
-    """Else a leader that is cut off would stay in office as long as it writes."""
+def test_a_local_sync_does_not_count_as_follower_contact():
+    """Otherwise a partitioned leader would stay leader for as long as it writes."""
     leader = Leader()
     leader.write(3, durable=False)
     (sent,) = leader.pump()
@@ -307,7 +307,7 @@ def test_what_gets_durable_here_is_no_sign_of_life_of_a_follower():
     assert leader.counted[-1] == ("n2", 11)
 
 
-def test_acknowledgements_of_an_earlier_leadership_are_not_passed_on_in_a_later_one():
+def test_acknowledgements_from_an_earlier_term_do_not_count_in_a_later_one():
     leader = Leader()
     leader.write(3, durable=False)
     (sent,) = leader.pump()
@@ -320,7 +320,7 @@ def test_acknowledgements_of_an_earlier_leadership_are_not_passed_on_in_a_later_
 
 
 # ------------------------------------------------------------------ losses
-def test_a_flight_without_an_answer_begins_again_from_what_is_known():
+def test_an_unacknowledged_window_restarts_from_the_match_index():
     leader = Leader()
     leader.write(3, 3)
     (sent,) = leader.pump()
@@ -336,7 +336,7 @@ def test_a_flight_without_an_answer_begins_again_from_what_is_known():
     assert sent.sequence < probe.sequence
 
 
-def test_a_link_that_comes_back_begins_again_from_what_is_known():
+def test_a_reconnected_link_restarts_from_the_match_index():
     leader = Leader()
     leader.write(3, 3)
     leader.pump()
@@ -355,7 +355,7 @@ def test_a_link_that_comes_back_before_anything_is_known_keeps_the_guess():
     assert [one.prev_index for one in leader.pump()] == [10]
 
 
-def test_a_member_without_a_link_gets_a_heartbeat_tried_now_and_then_only():
+def test_a_disconnected_member_is_retried_once_per_heartbeat():
     leader = Leader()
     leader.replication.link_down("n2")
     leader.write(3)
@@ -378,7 +378,7 @@ def test_a_follower_behind_the_beginning_of_the_log_gets_heartbeats_until_its_sn
 
 
 # ------------------------------------------------------------------ commit
-def test_a_new_commit_index_is_announced_once_and_only_to_those_who_would_not_hear_of_it():
+def test_a_new_commit_index_is_announced_once_and_only_to_idle_followers():
     leader = Leader(peers=("n2", "n3"))
     leader.write(3)
     leader.refuses.add("n3")

@@ -1,4 +1,4 @@
-"""The log's thread is woken once for what was written, not by every message and tick that comes while it writes."""
+"""The log's sync thread is woken once per write, not by every message and tick that arrives during the sync."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftkv.consensus.replica import Replica
 from tests.unit.fake_core import FakeCore
 
 
-def test_a_round_is_asked_for_once(monkeypatch):
+def test_a_sync_is_requested_once(monkeypatch):
     fake, asked = FakeCore(leads=False), []
     monkeypatch.setattr(fake.log, "request_sync", lambda: asked.append(fake.log.sequence))
     replica = SimpleNamespace(core=fake.core, _sync_requested=0)

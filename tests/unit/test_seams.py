@@ -1,4 +1,4 @@
-"""The list of what is used of pysyncobj beside its documented interface is complete, and is checked at the start."""
+"""The list of pysyncobj's private names in use is complete, and is checked at startup."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_every_private_name_of_the_engine_that_is_used_is_listed_and_every_liste
 
 
 @pytest.mark.parametrize("where", LISTS)
-def test_a_name_that_has_gone_stops_the_start(monkeypatch: pytest.MonkeyPatch, where: str):
+def test_a_missing_name_prevents_startup(monkeypatch: pytest.MonkeyPatch, where: str):
     monkeypatch.setattr(seams, where, {**getattr(seams, where), "_gone": "of another version"})
     with pytest.raises(InvariantError, match="lacks _gone"):
         seams.check()

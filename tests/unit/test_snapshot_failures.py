@@ -1,4 +1,4 @@
-"""A snapshot that cannot be written: what the child leaves, what the parent learns, and when it is tried again."""
+"""Failed snapshot writes: what the child leaves behind, what the parent learns, and when the write is retried."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ META = SnapshotMeta(7, 2, b"extra")
 
 
 def finished(writer):
-    """What became of it."""
+    """Wait for the writer and return whether it succeeded."""
     deadline = time.monotonic() + 20
     while (outcome := writer.poll()) is None:
         assert time.monotonic() < deadline
@@ -59,7 +59,7 @@ def test_the_parent_learns_why_and_nothing_is_left(store, writer, capfd, number)
     assert capfd.readouterr().err == "", "it is the parent's to tell"
 
 
-def test_of_another_error_the_parent_knows_only_that_there_was_one(store, writer):
+def test_a_non_os_error_is_reported_without_details(store, writer):
     writer.start(7, 2, b"extra", failing(ValueError("a bug")))
     assert finished(writer) is False
     assert writer.failure is None
@@ -103,7 +103,7 @@ def test_a_machine_that_cannot_fork_fails_the_snapshot_and_not_the_node(store, w
     assert writer.failure is None
 
 
-def test_a_complete_file_that_cannot_be_taken_over_is_a_failed_snapshot(store):
+def test_a_file_that_cannot_be_adopted_is_a_failed_snapshot(store):
     answers = [OSError(errno.EMFILE, "no"), None]
 
     def adopt(*meta):
@@ -120,7 +120,7 @@ def test_a_complete_file_that_cannot_be_taken_over_is_a_failed_snapshot(store):
     assert store.newest().meta == META
 
 
-def test_what_cannot_be_deleted_behind_a_failed_child_is_left(store):
+def test_a_failed_cleanup_does_not_mask_the_original_error(store):
     def discard(*_):
         raise OSError(errno.EROFS, "no")
 
@@ -130,8 +130,8 @@ def test_what_cannot_be_deleted_behind_a_failed_child_is_left(store):
     assert writer.failure.errno == errno.EIO, "what the child met, not what came of it"
 
 
-def test_a_snapshot_whose_file_was_removed_is_forgotten_when_another_is_asked_for(store):
-    """The engine passes a request for what it has a snapshot of: COMPACT would cut the log, and nothing would have it."""
+def test_a_snapshot_whose_file_was_removed_is_rewritten_on_request(store):
+    """The engine skips a request that its last snapshot covers, so COMPACT would otherwise delete the only copy."""
     fake, calls = FakeCore(), []
     fake.core.engine = SimpleNamespace(
         forget_snapshot=lambda: calls.append("forget"), forceLogCompaction=lambda: calls.append("write")
@@ -150,7 +150,7 @@ def test_a_snapshot_whose_file_was_removed_is_forgotten_when_another_is_asked_fo
 
 
 class Scripted:
-    """A writer whose snapshots end as they are told to."""
+    """A fake writer whose outcome the test sets."""
 
     running = True
     failure = None
@@ -162,7 +162,7 @@ class Scripted:
         return self.outcome
 
 
-def test_the_pause_grows_to_a_bound_and_ends_with_a_success(store):
+def test_the_backoff_grows_to_a_limit_and_resets_on_success(store):
     fake, writer = FakeCore(), Scripted()
     snapshots = Snapshots(
         fake.core, SimpleNamespace(progress={}), None, store, writer, SimpleNamespace(stage=None)
@@ -187,7 +187,7 @@ def test_the_pause_grows_to_a_bound_and_ends_with_a_success(store):
     assert not snapshots.rests, "it begins anew"
 
 
-def test_the_child_inherits_no_descriptor_and_tries_none_that_is_not_there(writer, monkeypatch):
+def test_the_child_closes_only_the_open_inherited_descriptors(writer, monkeypatch):
     monkeypatch.delattr(os, "closerange")
     with Path(os.devnull).open("rb") as inherited:
         writer.start(7, 2, b"extra", lambda: iter([os.fstat(inherited.fileno()) and b""]))

@@ -1,4 +1,4 @@
-"""A state machine that was given its snapshot before the engine asked for it is not given it twice."""
+"""A snapshot that was loaded before the engine asks for it is not loaded twice."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def guard(loaded):
     return Snapshots(FakeCore().core, None, None, store, None, state, loaded), seen
 
 
-def test_what_is_loaded_already_is_taken_up_as_it_is_once():
+def test_an_already_loaded_snapshot_is_skipped_only_once():
     snapshots, seen = guard(INFO)
     _, last, before, _ = snapshots.deserialize()
     assert (last, before[1], seen) == ((b"\x00payload", 5, 1), 4, [])
-    snapshots.deserialize()  # a leader's snapshot of the same place, later: the state has moved on meanwhile
+    snapshots.deserialize()  # a later leader's snapshot at the same index, after the state has moved on
     assert seen == [b"content"]
 
 
@@ -38,7 +38,7 @@ def test_another_one_is_loaded():
     assert seen == [b"content"]
 
 
-def test_a_damaged_file_is_written_anew_but_not_while_writing_fails():
+def test_a_corrupt_file_is_rewritten_but_not_during_backoff():
     snapshots, _ = guard(None)
     asked = []
     engine = snapshots._core.engine

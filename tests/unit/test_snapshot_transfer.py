@@ -1,4 +1,6 @@
-"""Sender and receiver of snapshots, joined by hand: windows, identities, slow and broken followers, full disks."""
+"""The snapshot sender and receiver, connected directly: windows, file identity, slow or broken followers,
+full disks.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,7 @@ def save(store, index, content, term=1):
 
 
 class Leader:
-    """n1; ``wants`` are the followers behind its log."""
+    """The leader n1. All of ``peers`` need a snapshot."""
 
     def __init__(self, *peers, keep=2):
         self.fake = FakeCore(peers)
@@ -107,7 +109,7 @@ class Follower:
 
     def work(self):
         idle = 0
-        while idle < 3:  # the timer ticks on
+        while idle < 3:  # the periodic tick continues
             self.receiver.tick()
             idle = 0 if self.receiver.has_more_to_do else idle + 1
 
@@ -137,7 +139,7 @@ def test_the_window_opens_with_acknowledgements_and_is_bounded():
     assert [one.offset for one in leader.sent()] == [WINDOW_CHUNKS * CHUNK]
 
 
-def test_a_slow_follower_slows_nobody():
+def test_a_slow_follower_does_not_delay_the_others():
     leader = Leader("n2", "n3")
     save(leader.store, 10, noise(3000))
     got = 0
@@ -150,7 +152,7 @@ def test_a_slow_follower_slows_nobody():
     assert len(leader.sent("n2")) == WINDOW_CHUNKS
 
 
-def test_the_file_is_whole_although_newer_ones_take_its_place():
+def test_a_transfer_completes_although_newer_snapshots_replace_its_file():
     leader = Leader("n2", keep=1)
     follower = Follower()
     save(leader.store, 10, noise(3000))
@@ -171,7 +173,7 @@ def test_the_file_is_whole_although_newer_ones_take_its_place():
     assert leader.sender.peers == ()
 
 
-def test_it_is_kept_for_a_follower_for_so_long_and_no_longer():
+def test_a_stalled_transfer_is_abandoned_after_the_timeout():
     leader = Leader("n2", keep=1)
     save(leader.store, 10, noise(3000))
     leader.sender.send()
@@ -202,7 +204,7 @@ def test_a_follower_that_loads_for_long_is_not_given_up():
 
 
 @pytest.mark.parametrize("changed", [{"index": 9}, {"seal": bytes(20)}, {"term": 0}, {"offset": 1 << 40}])
-def test_what_is_said_of_another_file_counts_for_nothing(changed):
+def test_an_ack_for_another_file_is_ignored(changed):
     leader = Leader("n2")
     info = save(leader.store, 10, noise(300))
     leader.sender.send()
@@ -213,7 +215,7 @@ def test_what_is_said_of_another_file_counts_for_nothing(changed):
     assert leader.sender.peers == ("n2",)
 
 
-def test_a_file_that_verifies_nowhere_is_replaced():
+def test_a_file_that_repeatedly_fails_verification_is_replaced():
     leader = Leader("n2")
     save(leader.store, 10, noise(3000))
     for doubt in range(DOUBTS_MAX):
@@ -246,7 +248,7 @@ def _eio(*_):
 
 
 # ------------------------------------------------------------------ receiver
-def test_pieces_are_acknowledged_at_once_and_installed_at_the_end():
+def test_chunks_are_acknowledged_immediately_and_installed_at_the_end():
     source, follower = SnapshotStore("/source", Disk()), Follower()
     info = save(source, 10, noise(1000))
     for message in pieces(source, info):
@@ -269,8 +271,8 @@ def test_content_is_loaded_in_slices():
     assert 15 < ticks < 40
 
 
-def test_of_the_same_snapshot_another_file_begins_anew():
-    """Index, term and size are the same: only the seal is not."""
+def test_a_different_file_of_the_same_snapshot_restarts_the_transfer():
+    """The index, term and size are the same, and only the seal differs."""
     source, follower = SnapshotStore("/source", Disk()), Follower()
     one = pieces(source, save(source, 10, noise(1000)))
     other_store = SnapshotStore("/other", Disk())
@@ -286,7 +288,7 @@ def test_of_the_same_snapshot_another_file_begins_anew():
     assert [content for *_, content in follower.installed] == [noise(1000, 2) + b"."]
 
 
-def test_a_restart_goes_on_and_says_so():
+def test_a_transfer_resumes_after_a_restart():
     source, follower = SnapshotStore("/source", Disk()), Follower()
     info = save(source, 10, noise(1000))
     messages = pieces(source, info)
@@ -302,7 +304,7 @@ def test_a_restart_goes_on_and_says_so():
     assert again.fake.core.counters["snapshots_resumed"] == 1
 
 
-def test_a_whole_part_waits_for_a_leader_that_has_the_same_file():
+def test_a_complete_file_waits_for_a_leader_that_has_the_same_file():
     source, follower = SnapshotStore("/source", Disk()), Follower()
     messages = pieces(source, save(source, 10, noise(300)))
     follower.get(*messages)
@@ -331,7 +333,7 @@ def test_nothing_is_installed_while_the_file_is_not_durable():
     assert len(follower.installed) == 1
 
 
-def test_a_part_that_the_log_has_overtaken_is_dropped():
+def test_a_partial_file_that_the_log_has_overtaken_is_dropped():
     source, follower = SnapshotStore("/source", Disk()), Follower()
     messages = pieces(source, save(source, 10, noise(1000)))
     follower.get(*messages[:4])
@@ -373,8 +375,8 @@ def test_a_disk_that_fails_ends_the_transfer_and_nothing_else(fault):
     assert steps > 10
 
 
-def test_a_disk_that_keeps_failing_is_tried_after_pauses_that_grow():
-    """A leader sends as fast as it is answered: without them a full follower is sent the whole file without end."""
+def test_a_failing_disk_is_retried_with_growing_backoff():
+    """Without backoff, the leader would resend the whole file endlessly to a follower with a full disk."""
     source, follower = SnapshotStore("/source", Disk()), Follower()
     messages = pieces(source, save(source, 10, noise(1000)))
     told = []
@@ -410,7 +412,7 @@ def test_a_shortage_ends_when_the_snapshot_is_not_needed_any_more():
     assert follower.receiver.shortage == ""
 
 
-def test_a_snapshot_for_which_there_is_no_room_is_not_begun():
+def test_a_snapshot_that_does_not_fit_is_not_started():
     source = SnapshotStore("/source", Disk())
     messages = pieces(source, save(source, 10, noise(1000)))
     follower = Follower()
@@ -431,7 +433,7 @@ def test_a_snapshot_for_which_there_is_no_room_is_not_begun():
     assert follower.receiver.is_receiving
 
 
-def test_the_reserve_is_given_for_a_snapshot_that_does_not_fit_otherwise():
+def test_the_reserve_is_spent_on_a_snapshot_that_does_not_fit_otherwise():
     source, follower = SnapshotStore("/source", Disk()), Follower()
     messages = pieces(source, save(source, 10, noise(1000)))
     follower.store.reserve = Reserve("/follower", 600, follower.disk)
@@ -444,7 +446,7 @@ def test_the_reserve_is_given_for_a_snapshot_that_does_not_fit_otherwise():
     assert follower.store.reserve.shortage == "a snapshot from the leader: No space left on device"
 
 
-def test_what_cannot_be_loaded_halts_the_node_with_the_reason():
+def test_an_unloadable_snapshot_halts_the_node_with_the_reason():
     source, follower = SnapshotStore("/source", Disk()), Follower()
     follower.get(*pieces(source, save(source, 10, b"unknown version")))
     follower.work()

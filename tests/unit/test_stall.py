@@ -1,4 +1,4 @@
-"""A disk that does not answer: when it counts as stalled, whom a leader hands over to, and what has to count as lost."""
+"""A stalled disk: when it is detected, which voter the leader transfers to, and which messages are dropped."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ STALL_S = TIMING.stall_s
 
 
 class Stalled(Leader):
-    """n1, for long the leader; its disk holds five entries. ``wait`` lets its guard look as often as a node ticks."""
+    """The long-standing leader n1, with five durable entries. ``wait`` updates its guard as often as a node ticks."""
 
     def __init__(self):
         super().__init__()
@@ -58,7 +58,7 @@ def test_an_idle_disk_is_not_stalled(node):
     assert node.stall.waits_s == 0.0
 
 
-def test_what_was_written_last_has_to_wait_for_the_bound(node):
+def test_a_disk_is_stalled_once_a_write_has_waited_for_the_timeout(node):
     node.write(3, durable=False)
     assert not node.wait(STALL_S - 1 / 8)
     assert node.wait(1 / 4)
@@ -67,7 +67,7 @@ def test_what_was_written_last_has_to_wait_for_the_bound(node):
     assert (node.stall.stalled, node.stall.waits_s) == (False, 0.0)
 
 
-def test_a_slow_disk_that_gets_on_is_not_stalled(node):
+def test_a_slow_disk_that_makes_progress_is_not_stalled(node):
     for _ in range(8):
         node.write(3, durable=False)
         assert not node.wait(STALL_S / 2)
@@ -76,14 +76,14 @@ def test_a_slow_disk_that_gets_on_is_not_stalled(node):
         node.stall.look()
 
 
-def test_time_in_which_this_process_stood_still_hardly_counts(node):
+def test_time_that_this_process_was_paused_hardly_counts(node):
     node.write(3, durable=False)
     node.wait(1 / 8)
     assert not node.wait(100.0, step=100.0)
     assert node.stall.waits_s <= 1 / 8 + LOOK_S_MAX
 
 
-def test_it_hands_over_to_who_holds_what_it_cannot_write(node):
+def test_the_leader_transfers_to_a_voter_that_holds_the_stalled_entries(node):
     node.write(3, durable=False)
     node.replication.progress["n3"].match_index = 6
     node.wait(STALL_S + 1 / 8)
@@ -94,7 +94,7 @@ def test_it_hands_over_to_who_holds_what_it_cannot_write(node):
     assert len(node.handed) == 2
 
 
-def test_nobody_who_is_no_better_off_gets_it(node):
+def test_no_transfer_happens_without_a_voter_that_holds_the_stalled_entries(node):
     node.write(3, durable=False)
     assert node.wait(STALL_S + 1)
     assert node.handed == []
@@ -104,7 +104,7 @@ def test_nobody_who_is_no_better_off_gets_it(node):
     assert node.handed == [], "a learner is no successor"
 
 
-def test_a_new_leader_rests_first(node):
+def test_a_new_leader_waits_for_the_cooldown_first(node):
     node.change_term(4, leads=False, leader="n2")
     node.stall.tick()
     node.change_term(5, leads=True)
@@ -116,14 +116,14 @@ def test_a_new_leader_rests_first(node):
     assert node.handed == [("n2", False)]
 
 
-def test_a_follower_hands_nothing_over(node):
+def test_a_stalled_follower_starts_no_transfer(node):
     node.change_term(4, leads=False, leader="n2")
     node.write(4, durable=False)
     assert node.wait(STALL_S + 1)
     assert node.handed == []
 
 
-def test_without_a_bound_no_disk_is_stalled(node):
+def test_a_zero_timeout_disables_stall_detection(node):
     node.core.timing = SimpleNamespace(stall_s=0.0)
     node.write(3, durable=False)
     assert not node.wait(10 * STALL_S)
@@ -148,6 +148,6 @@ def test_without_a_bound_no_disk_is_stalled(node):
         (ReadProbe(3, 1), False),
     ],
 )
-def test_what_would_wait_for_the_disk_counts_as_lost(node, message, refused):
-    """In term 3: whatever brings another term, or asks for a vote or an office."""
+def test_messages_that_would_block_on_the_disk_are_dropped(node, message, refused):
+    """In term 3, these are the messages that bring a higher term, involve a vote or offer leadership."""
     assert node.stall.refuses(message) is refused

@@ -1,4 +1,4 @@
-"""Waits for a sync, on three replicas of the simulator whose disks take their time."""
+"""Waiting for an fsync, on three simulated replicas whose syncs take time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Trio:
         return self.script.stage.members[node_id]
 
     def write(self):
-        """The index of a write that is on its way."""
+        """Propose a write and return its log index."""
         member = self.member("n1")
         member.propose(encode_group(Group(PLAIN, 0, 1, resp(b"SET", b"x", b"1"))), lambda *_: None)
         return member.log.last_index
@@ -49,7 +49,7 @@ def trio():
 
 
 @pytest.mark.parametrize("node_id", ["n1", "n2"])
-def test_it_ends_when_the_entry_is_applied_and_on_disk(trio, node_id):
+def test_a_wait_ends_when_the_entry_is_applied_and_on_disk(trio, node_id):
     index = trio.write()
     trio.wait(node_id, index)
     assert trio.outcomes == []
@@ -59,14 +59,14 @@ def test_it_ends_when_the_entry_is_applied_and_on_disk(trio, node_id):
     assert min(durable, applied) >= index
 
 
-def test_what_is_on_disk_already_is_answered_at_once(trio):
+def test_a_wait_for_a_synced_entry_ends_immediately(trio):
     index = trio.write()
     trio.run("settle", "advance 100", "settle")
     trio.wait("n2", index)
     assert [error for error, *_ in trio.outcomes] == [None]
 
 
-def test_a_log_that_fails_answers_whoever_waits(trio, monkeypatch):
+def test_a_log_failure_fails_all_waits(trio, monkeypatch):
     member = trio.member("n1")
     trio.write()
     trio.wait("n1", 0)
@@ -77,7 +77,7 @@ def test_a_log_that_fails_answers_whoever_waits(trio, monkeypatch):
     assert [type(error) for error, *_ in trio.outcomes] == [NodeStoppedError] * 2
 
 
-def test_an_entry_that_does_not_come_is_an_error_in_time(trio):
+def test_a_wait_for_an_entry_that_never_arrives_times_out(trio):
     trio.wait("n2", 1000)
     trio.run(*["advance 100", "settle"] * 51)
     assert [error.code for error, *_ in trio.outcomes] == ["TRYAGAIN"]
