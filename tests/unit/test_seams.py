@@ -28,7 +28,7 @@ def test_a_missing_name_prevents_startup(monkeypatch: pytest.MonkeyPatch, where:
         seams.check()
 
 
-def test_another_version_stops_the_start(monkeypatch: pytest.MonkeyPatch):
+def test_another_version_prevents_startup(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(seams, "VERSION", "0.3.18")
     with pytest.raises(InvariantError, match=r"install pysyncobj==0\.3\.17"):
         seams.check()
