@@ -27,7 +27,7 @@ from raftkv.server.connections import Connection, Door, Feeder, Inlet, Routing
 from raftkv.server.disk import Backups, Disk, DiskCare, DiskState, Integrity, Replay, Saves, end_soon, make_archiver
 from raftkv.server.feed import Feed, Past
 from raftkv.server.http import HttpServer, make_app, metrics_text
-from raftkv.server.memory import MEMORY_MARK, Budget, MemoryKeeper, memory_available
+from raftkv.server.memory import MEMORY_MARK, Budget, MemoryKeeper, YoungGenerationLimit, memory_available
 from raftkv.server.pubsub import CHANNELS_MARK, Notifications, Others, PubSub
 from raftkv.server.reads import Readers
 from raftkv.server.replica import make_replica
@@ -177,6 +177,7 @@ class ServerNode:
         self.archiver = make_archiver(settings, raft, clock, self.log, loop.call_soon_threadsafe)
 
     def _make_budget(self, rng: Random) -> None:
+        self._young_generation = YoungGenerationLimit(work_of_this_thread())
         self.memory = Budget(self.settings, self.machine, self._views, memory_available(), rng)
         self._keeper = MemoryKeeper(
             self.memory, self.machine.memory, self.raft, self._proposer, self._ticker, self.clock.monotonic, self.log
@@ -299,6 +300,7 @@ class ServerNode:
         yield partial(self._versions.step, self._ticker.tick)
         yield self._ticker.step
         yield self._keeper.step
+        yield self._young_generation.step
         yield self._waiting.step
         yield partial(self.feed.step, now)
         if self.eventual is not None:

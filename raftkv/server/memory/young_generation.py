@@ -1,0 +1,42 @@
+"""Bounds the pauses of Python's garbage collector while a node frees as many objects as it creates.
+
+CPython collects the young generation when allocations minus deallocations pass a threshold. During mass expiry, or when
+containers are overwritten, that difference stays near zero while the generation grows to millions of objects. The next
+collection then stops the node for hundreds of milliseconds.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable
+from typing import Final
+
+MAX_YOUNG_OBJECTS: Final = 15_000
+"""A collection takes about a microsecond per object when the objects refer into a large heap."""
+CHECK_EVERY_CPU_S: Final = 0.05
+"""Counting the objects takes time too. Pacing it by CPU time keeps it free for an idle node."""
+
+
+class YoungGenerationLimit:
+    """Limits the real size of the young generation. Call :meth:`step` periodically."""
+
+    def __init__(self, cpu_time_s: Callable[[], float]) -> None:
+        self._cpu_time_s = cpu_time_s
+        self._checked_s = cpu_time_s()
+        self._thresholds = gc.get_threshold()
+        self._collections = 0
+        """Collections started here since the last full collection."""
+
+    def step(self) -> None:
+        """Collect the two young generations if the youngest has outgrown the limit."""
+        now_s = self._cpu_time_s()
+        if now_s - self._checked_s < CHECK_EVERY_CPU_S:
+            return
+        self._checked_s = now_s
+        if len(gc.get_objects(0)) <= MAX_YOUNG_OBJECTS:
+            return
+        young, middle, old = self._thresholds
+        # These collections must not bring the next full one closer: it takes seconds with a million keys.
+        self._collections = min(self._collections, gc.get_count()[2]) + 1
+        gc.set_threshold(young, middle, old + self._collections)
+        gc.collect(1)

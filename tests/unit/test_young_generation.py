@@ -1,0 +1,57 @@
+"""The young generation stays small while as many objects are freed as are created."""
+
+from __future__ import annotations
+
+import gc
+from itertools import count
+
+import pytest
+
+from raftkv.server.memory.young_generation import MAX_YOUNG_OBJECTS, YoungGenerationLimit
+
+THRESHOLD = MAX_YOUNG_OBJECTS
+ROUNDS = 40
+PER_ROUND = 3000
+
+
+@pytest.fixture(autouse=True)
+def thresholds():
+    before = gc.get_threshold()
+    gc.set_threshold(THRESHOLD, 1, 3)
+    yield
+    gc.set_threshold(*before)
+
+
+def largest_young_generation(step):
+    """Replace old objects by new ones, so that the collector's own count stays near zero."""
+    objects = [set() for _ in range(ROUNDS * PER_ROUND)]
+    gc.collect()
+    largest = 0
+    for start in range(0, len(objects), PER_ROUND):
+        for index in range(start, start + PER_ROUND):
+            objects[index] = set()
+        largest = max(largest, len(gc.get_objects(0)))
+        step()
+    return largest
+
+
+def test_the_young_generation_outgrows_its_threshold_without_the_limit():
+    assert largest_young_generation(lambda: None) >= ROUNDS * PER_ROUND
+
+
+def test_the_limit_keeps_the_young_generation_near_its_threshold():
+    limit = YoungGenerationLimit(count().__next__)
+    assert largest_young_generation(limit.step) < THRESHOLD + 2 * PER_ROUND
+
+
+def test_extra_collections_do_not_bring_a_full_collection_closer():
+    limit = YoungGenerationLimit(count().__next__)
+    largest_young_generation(limit.step)
+    assert gc.get_count()[2] > 3
+    assert gc.get_threshold()[2] - gc.get_count()[2] == 3
+
+
+def test_an_idle_process_does_not_count_its_objects(monkeypatch):
+    limit = YoungGenerationLimit(lambda: 1.0)
+    monkeypatch.setattr(gc, "get_objects", lambda _: pytest.fail("counted"))
+    limit.step()
